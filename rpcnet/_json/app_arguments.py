@@ -97,7 +97,10 @@ def _argument(spec: str, factory: Any, name: str, parameter: inspect.Parameter, 
 
 
 def _replaces_word(text: str, default: object) -> bool:
-    """Return whether a text is JSON of another type for a default that is a word, such as 4 for ``"auto"``."""
+    """Return whether the default is a word, and the text is JSON that is neither a string nor null.
+
+    For example, ``workers=4`` for the default ``"auto"`` means the number 4, although the default is a string.
+    """
     if isinstance(default, str) and default.isalpha() and not _LOSES_ZERO.fullmatch(text):
         with suppress(ValueError, RecursionError):
             return not isinstance(json.loads(text), str | None)

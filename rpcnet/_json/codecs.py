@@ -28,6 +28,6 @@ class VariantCodec(MethodCodec):
             conversions, native = usual.compiled
         else:
             conversions = Conversions(max_depth, max_bytes)
-            conversions.sizer.max_count = BULKY_ELEMENTS
+            conversions.sizer.max_count = BULKY_ELEMENTS  # A value with more elements is encoded in a thread.
             native = NativeCodecs(engine, conversions, max_depth)
         super().__init__(definition, conversions, native, max_depth=max_depth, max_bytes=max_bytes)

@@ -1,24 +1,22 @@
 """Describes the JSON of a service as JSON Schema, for a gateway's OpenAPI. It runs in the node, which has the classes.
 
-Four terms are used here:
+For example, the parameter ``limit: Annotated[int, Field(ge=1)] = 10`` gets this schema::
 
-* A *written* annotation is an annotation as the source code has it, with all its metadata, such as constraints and
-  descriptions. Many functions take it along with the plain ``annotation``, which is what the codecs use.
-* An *adapter* is pydantic's ``TypeAdapter``. A class or field is *customised* if the application has defined a
-  serializer for it.
-* A class *hides* a value if its JSON excludes the value, masks it, or shows what a serializer makes of it.
-* A gateway has one *style* of JSON. In ``Style.RPCNET``, fields have their own names. In ``Style.FASTAPI``, fields have
-  their aliases, and pydantic converts a whole parameter or result if it can, as it would in FastAPI.
+    {"type": "integer", "minimum": 1, "default": 10}
 
-Two helpers from other files appear throughout. ``describe`` analyses one level of an annotation: its ``form``, such as
-a list or a class, its ``type`` and its ``arguments``. ``layout_of`` says how the fields of a class appear in JSON.
+Many functions take an annotation in two forms. ``annotation`` is the simplified form that the codecs use. ``written``
+is the form in the source code, which still has all metadata, such as descriptions and serializers.
 
 The rules of this file:
 
 * A class has two schemas: one for requests (``is_input``), and one for results, which matches what ``writers.py``
-  writes. Where pydantic converts a value, pydantic also generates the schema.
-* The description is public, so it must not reveal what a class hides. Hidden fields are not described for results, and
-  a default is only shown if no part of it is hidden.
+  writes.
+* The schemas depend on the gateway's style of JSON. In ``Style.RPCNET``, fields have their own names. In
+  ``Style.FASTAPI``, fields have their aliases, and pydantic converts a whole parameter or result if it can.
+* Where pydantic converts a value, pydantic also generates the schema. ``adapter`` is always its ``TypeAdapter``.
+* The description is public, so it must not reveal what a class *hides*: a value that the class's JSON excludes, masks,
+  or passes through a serializer. Excluded fields are not described for results, and a default is only shown if no part
+  of it is hidden.
 * If a type cannot be described, its schema allows anything, and the log says why. The method can still be called.
 """
 
@@ -178,7 +176,8 @@ class _Describer:
             return {}
         try:
             if type(default) in (list, dict) and not default:
-                # An empty container hides nothing, so the slow search through the classes of its items is not needed.
+                # An empty container has no items that could hide something, so the slow `may_hide` is not needed. Only
+                # a serializer in the annotation itself matters, for which `customising_adapter` returns an adapter.
                 return {"default": default.copy()} if customising_adapter(written) is None else {}
             # A default with bytes is left out if pydantic reads the request. `Writers` would show the bytes in base64,
             # which pydantic would not decode.
@@ -227,13 +226,15 @@ class _Describer:
     def _value(self, annotation: Any, written: Any, *, is_input: bool, is_outside_model: bool) -> Schema:
         """Return the schema of a value, which is pydantic's if the annotation has a serializer.
 
-        ``is_outside_model`` is false for the declared fields of pydantic's classes. ``_field`` has already asked the
-        class's own adapter about their serializers. For any other value, this method has to look for a serializer.
+        ``is_outside_model`` is true for every value but a declared field of a pydantic class. This method must then
+        look for a serializer in ``written``. For the fields of pydantic classes, ``_field`` has done so already.
         """
         adapter = customising_adapter(written) if is_outside_model and not is_input else None
         if adapter is not None:
             return self._from_pydantic(adapter, is_input=False) | _notes(written)
-        try:  # The written annotation has more information, so it is used if `describe` accepts it.
+        # Prefer the written annotation, which has more information. `_type` will pass it to `describe`, so make that
+        # call on trial, only to see whether it raises.
+        try:
             describe(_without_unset(outermost(written)[0]))
         except Exception:  # noqa: BLE001 - its metadata cannot be hashed, or it has a type variable
             written = annotation
@@ -254,7 +255,7 @@ class _Describer:
 
     def _bare_type(self, kind: Any, aliases: tuple[Any, ...], *, is_input: bool) -> Schema:
         """Return the schema of a type whose outermost metadata has been removed. Its arguments still have theirs."""
-        described = describe(kind)
+        described = describe(kind)  # For `list[int]`, the form is LIST, the type `list`, and the arguments `(int,)`.
         schema_of = functools.partial(self._type, aliases=aliases, is_input=is_input)
         if is_secret(described) and not is_input:
             return {"type": "string", "format": "password"}
@@ -301,10 +302,10 @@ class _Describer:
 
     def _class(self, described: Annotation, *, is_input: bool) -> Schema:
         """Return the schema of a class with fields."""
-        layout = layout_of(described, self._style)
+        layout = layout_of(described, self._style)  # how the class and its fields appear in JSON
         is_fastapi = self._style is Style.FASTAPI
         is_root = is_root_model(described.type)  # Such a model has one field, `root`, and its JSON is that field alone.
-        # Only pydantic knows what a serializer makes of a whole object.
+        # `is_customised` means that the application has defined a serializer. Only pydantic knows what that writes.
         if not is_input and (layout.is_customised or (is_root and layout.fields["root"].is_customised)):
             return self._from_pydantic(layout.adapter, is_input=False)
 
@@ -344,16 +345,18 @@ class _Describer:
     def _field(self, field: JsonField, layout: Layout, *, is_input: bool) -> Schema:
         """Return the schema of a field of a class, with its default if that may be shown.
 
-        ``field`` describes the field in JSON, and ``field.field`` is the codec's description of the same field. The
-        latter has a ``delegate`` if pydantic converts the field, and ``declared`` if the field is sent as another type
-        than the class declares. ``layout.adapter`` is None unless the class is one of pydantic's.
+        ``field`` describes the field in JSON, and ``field.field`` is the codec's description of the same field.
+        ``layout.adapter`` is None unless the class is one of pydantic's.
         """
         annotation = field.field.annotation
         if field.field.delegate is not None or (field.is_customised and not is_input):
+            # pydantic converts the field: rpcnet has no converter for its type, or a serializer writes it in results.
             schema = self._from_pydantic(layout.adapter, is_input=is_input, field=field.key)
-        elif field.field.declared is not None:  # Describe the type that is sent, with the notes of the declared type.
+        elif field.field.declared is not None:
+            # The field is sent as a narrower type than the class declares, such as `str` for `str | Callable`. Describe
+            # the type that is sent, but keep the description and the examples from the source.
             schema = self._type(annotation, (), is_input=is_input) | _notes(field.written)
-        else:
+        else:  # an ordinary field
             schema = self._value(annotation, field.written, is_input=is_input, is_outside_model=layout.adapter is None)
         # A serializer of the field, or of the whole class (`layout`), may hide the value, and so the default.
         is_hidden = field.is_excluded or field.is_customised or layout.is_customised or field.exclude_if is not None
@@ -429,7 +432,8 @@ def _generator() -> type:
 
         def default_schema(self, schema: Mapping[str, Any]) -> Schema:
             json_schema: Schema = super().default_schema(schema)
-            # pydantic writes a default by its class, and ignores what the annotation would hide.
+            # pydantic writes a default according to the class of the value, and ignores the annotation. For
+            # `password: SecretStr = "hunter2"`, the default is a plain str, so the schema would show it unmasked.
             if json_schema.get("default") not in (None, [], {}) and self._schema.may_hide(schema["schema"]):
                 del json_schema["default"]
             return json_schema
@@ -441,13 +445,14 @@ def _generator() -> type:
             return _without_hidden_defaults(schema, super().dataclass_schema(schema))
 
         def model_field_schema(self, schema: Mapping[str, Any]) -> Schema:
-            # Describe a field, without its default if the field is excluded from JSON or has a serializer. The `{}`
-            # below stands for the settings of the class, so that only serializers count, and no format of dates.
+            # Describe a field, without its default if the field is excluded from JSON or has a serializer.
             json_schema: Schema = self.generate_inner(schema["schema"])
             default = json_schema.get("default")
             is_hidden = schema.get("serialization_exclude") or schema.get("serialization_exclude_if")
             if is_hidden or (isinstance(default, float) and not math.isfinite(default)):  # JSON has no such floats.
                 json_schema.pop("default", None)
+            # `is_customised` would also report a class whose settings change the format of dates, which hides nothing.
+            # With `{}` in place of those settings, it only reports serializers.
             elif "default" in json_schema and self._schema.is_customised(schema["schema"], {}):
                 del json_schema["default"]
             return json_schema

@@ -126,7 +126,7 @@ def _reached(method: MethodSchema, types: Iterable[TypeSchema], seen: dict[str, 
     waiting = list(types)
     while waiting:
         kind = waiting.pop(0)
-        waiting[:0] = kind.items
+        waiting[:0] = kind.items  # The component types go to the front, to keep the order in which they are written.
         if kind.name and kind.name not in seen:
             seen[kind.name] = None
             definition = method.definitions[kind.name]

@@ -3,10 +3,14 @@
 In a JSON call, the node writes the result as JSON, because only the node has the classes. This side only has the
 method's description. ``bodies.py`` has the format, and ``node_codec.py`` the other side.
 
-Usually this side converts the arguments from JSON, and sends them as one ordinary list. Such a list cannot express two
-things: an omitted argument, whose default only the node knows, and an argument that stays JSON for the node to read,
-such as one with protobuf messages. The arguments are then *separate*: each is None if it is omitted, JSON text, or the
-bytes of its own encoding.
+Usually this side converts the arguments from JSON, and sends them as one list, as in an ordinary call. That list has no
+way to say "this argument is omitted, use your default", or "this argument is still JSON, read it yourself". The latter
+is needed where only the node can convert the JSON: with pydantic, or to protobuf messages. In these cases, each
+argument is encoded on its own, and the type of its entry in the list tells the node what it is::
+
+    [None, '{"id": 7}', b"..."]      an omitted argument, JSON text, and the CBOR of a converted argument
+
+The code calls such arguments *separate*.
 """
 
 from __future__ import annotations
@@ -71,8 +75,8 @@ def json_contract(
     service = described_service(description)
     method = read_description(description)
     definition = definition_of(service)
-    # A *contract* supplies the codecs of a service's stubs. This one completes the following call in `_compile`, once
-    # the limits of the client are known.
+    # Stubs get their codecs from the `Contract` of their service. The codec cannot be created yet, because it needs the
+    # limits of the client. So `make` has all other arguments, and `_JsonContract._compile` adds the limits later.
     make = functools.partial(
         GatewayCodec, definition.methods[method.name], method, style, as_json, values=values, parses=parses
     )
@@ -145,10 +149,12 @@ class GatewayCodec(VariantCodec):
         """Encode the arguments, of which some may be omitted."""
         is_separate = self._is_separate or Omitted in map(type, args)
         if is_separate:
+            # Replace each argument by None, JSON text or CBOR bytes. The base class accepts these for any parameter,
+            # because `described_service` annotates all parameters as `Any`. Trailing arguments may be missing.
             pairs = zip(self.definition.parameters, args, strict=False)
             args = tuple([self._separate(parameter, value, may_block=may_block) for parameter, value in pairs])
-        # Ordinary calls may share a long argument with an earlier call that had the same one. JSON calls never do: one
-        # HTTP client could learn from the timing what another has sent.
+        # If ordinary calls repeat a long argument, it is sent only once; see `shared_parts.py`. `unshared` turns that
+        # off, because a quicker response would tell one HTTP client that another has sent the same data.
         body: bytes | Parts = unshared(super().encode_arguments(args, kwargs, may_block))
         head = self._heads[is_separate]
         return cast(bytes, body.after(head)) if isinstance(body, Parts) else head + body
@@ -157,7 +163,9 @@ class GatewayCodec(VariantCodec):
         """Return the routing key of a call, also from an argument that is still JSON."""
         position = rule.position
         if position >= len(args) or args[position] is Omitted.OMITTED:
-            return rule.defaults[0]  # This is the key that the parameter's default gives; None if it gives no key.
+            # For the key `order.customer`, `rule.defaults` has the key of a call that omits `order`, and then the key
+            # of a call that only omits `customer`. Here the whole argument is omitted. None means that there is no key.
+            return rule.defaults[0]
         parameter = self._method.parameters[position]
         if parameter.name in self._as_json:
             try:
@@ -181,8 +189,9 @@ class GatewayCodec(VariantCodec):
 
     def _json_text(self, name: str, value: object) -> str:
         """Return the JSON text for an argument or an item that the node reads itself."""
-        # pydantic reads numbers as floats. But an argument with protobuf messages is converted by `Values` in the node,
-        # where a number may be meant for a Decimal, which must keep all its digits.
+        # The parsed JSON has a Decimal for each number with a point. Whether all digits must be sent depends on how the
+        # node reads the text. For an argument with protobuf messages, the node keeps the digits, because the number may
+        # be meant for a Decimal. Any other argument is for pydantic, which gets such numbers as floats anyway.
         return _with_all_digits(value) if name in self._with_messages else _ENCODER.encode(value)
 
     def encode_request(self, item: object, *, may_block: bool = True) -> bytes:
@@ -208,7 +217,11 @@ class GatewayCodec(VariantCodec):
         return super().decode_result(bytes(body[len(DATA) :]))
 
     def decode_application_error(self, name: str, fields: bytes, message: str | None = None) -> ApplicationError | None:
-        """Return a declared error whose attributes are the JSON data of its fields; None if it cannot be decoded."""
+        """Return a declared error whose attributes are the JSON data of its fields.
+
+        The result is None if the description lacks the error, its status is unknown, or ``fields`` is not marked as
+        JSON. The node has written the JSON itself, so it is not checked: invalid JSON raises ``ValueError``.
+        """
         declared = self._method.errors.get(name)
         text = embedded(fields)
         if declared is None or text is None or declared.status not in Status.__members__:

@@ -183,7 +183,8 @@ class _ModelConversions(Conversions):
         read = self._reader(described).read
         # Validators may modify their input. With inner models, `packed` is needed again, so this step gets a copy.
         data = self._class_input(copied_data(packed) if nested else packed, described, seen)
-        tries_objects = nested and self._for_data is not self  # `_for_data` is `self` if objects are not tried.
+        # `_for_data` is a second object only if the constructor has got `tries_objects=True`.
+        tries_objects = nested and self._for_data is not self
         if tries_objects:
             read = isolated(read, data)  # Each run gets its own copies, because validators may modify their input.
         try:
@@ -377,7 +378,7 @@ class OnceConversions(InputConversions):
         # The second condition covers what pydantic would not convert or check, such as msgspec's constraints.
         if reader is None or needs_objects(for_pydantic(annotation)):
             return super().of(annotation)
-        # `super().of` would add the extra runs of `InputConversions`, so the class above that one is called directly.
+        # `super().of` would add the extra runs of `InputConversions`, so its base class is called directly.
         usual = _ModelConversions.of(self, annotation)
 
         def unpack(packed: Any, _: Any) -> Any:

@@ -108,7 +108,7 @@ class NodeCodec(VariantCodec):
     # --- arguments
 
     def decode_arguments(self, body: bytes) -> list[object]:
-        """Decode the arguments of a JSON call; omitted ones before the last get their defaults."""
+        """Decode the arguments of a JSON call. An argument that is marked as omitted gets its default."""
         head = read_head(body)
         rest = bytes(body[HEAD_BYTES:])
         if head is None:
@@ -116,7 +116,8 @@ class NodeCodec(VariantCodec):
         _, is_separate = head  # The first item is the style, which this codec already has.
         if not is_separate:  # The arguments are one ordinary list.
             return self._inputs.arguments.decode(rest)  # type: ignore[no-any-return]
-        # Each argument was encoded separately, as JSON text or as CBOR. `_untyped` only unpacks the list of them.
+        # Each argument was encoded separately, as JSON text or as CBOR. `_untyped` only unpacks the list of them. That
+        # list lacks omitted trailing arguments, and `map` stops at its end.
         return list(map(self._argument, self.definition.parameters, self._untyped.decode_arguments(rest)))
 
     @functools.cached_property

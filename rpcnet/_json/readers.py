@@ -180,7 +180,8 @@ class PydanticReader:
         """
         for container in containers_in(data, also_in_text=self._parses_text):
             if len(container) > MAX_COLLISIONS:
-                # Equal items are no collision, so they are removed, by their repr: hashing text is safe.
+                # Equal items do not count as a collision, so remove duplicates. The dict for that has the reprs as its
+                # keys, because a client cannot make the hashes of strings collide.
                 distinct = list({repr(item): item for item in container}.values())
                 for form, convert_keys in self._key_validators:
                     # Lists and dicts cannot be hashed, so they cannot become keys.
@@ -401,7 +402,7 @@ class _Validator:
 
 def _check_collisions(hashes: list[int], form: Form) -> None:
     """Raise an error if building a set or dict from keys with these hashes would take too long."""
-    # The hashes are counted as text, because as numbers they would collide in the Counter too.
+    # The Counter is a dict itself, which chosen numbers could slow down too. So its keys are the hashes as text.
     if max(collections.Counter(map(hex, hashes)).values(), default=0) > MAX_COLLISIONS:
         raise Mismatch(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
     check = check_elements if form is Form.SET else check_keys  # Different hashes can still compete for the same slots.

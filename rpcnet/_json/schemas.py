@@ -100,8 +100,9 @@ def union_schema(members: Sequence[Schema], tags: Sequence[str | None], style: S
     others = [member for tag, member in zip(tags, members, strict=True) if not tag]
     pairs = [tuple_schema([choice_schema([tag]), member]) for tag, member in named.items()]
     if is_input:
-        # openapi-python-client would send every member of a union of arrays as the first. So it gets a single array of
-        # any name and any value, and "allOf" keeps the exact pairs for tools that validate.
+        # Each [name, value] is an array. Given a union of arrays, openapi-python-client treats every value as the first
+        # member. So the schema has a single array, of any of the names and any of the values. "allOf" keeps the exact
+        # pairs for tools that validate.
         pairs = [tuple_schema([choice_schema(named), {"anyOf": list(named.values())}]) | {"allOf": [{"anyOf": pairs}]}]
     return {"anyOf": [*pairs, *others]}
 

@@ -58,7 +58,7 @@ def check_validators(definition: ServiceDefinition, *, once: bool) -> None:
         for annotation in (*(part.type for part in classes if fields_seen_as_input(part)), *outside):
             _check_keys(definition.name, annotation)
         return
-    if os.environ.get("RPCNET_WORKER_INDEX", "0") != "0":  # one warning is enough for a pool
+    if os.environ.get("RPCNET_WORKER_INDEX", "0") != "0":  # In a pool of worker processes, only the first one warns.
         return
     repeated = itertools.chain((part.type for part in classes if _is_repeated(part)), map(strip, outside))
     # Take one class more than the warning names, to know whether it must add "and other classes".
@@ -181,7 +181,9 @@ def _references(value: Any, owner: Any) -> Iterator[Any]:
         # `co_names` mixes the names of globals and of attributes, so try each name as both.
         for name in (name for code in codes for name in code.co_names):
             yield value.__globals__.get(name)
-            if not name.startswith(("__", "model_")):  # pydantic's own attributes have the names of all fields
+            # Skip pydantic's own attributes, such as `model_fields`. They contain the names of all fields, which would
+            # then count as mentioned by the validator.
+            if not name.startswith(("__", "model_")):
                 yield inspect.getattr_static(owner, name, None)
 
 

@@ -327,8 +327,8 @@ class Values:
                     seen.add(part.name)
                     waiting += self._field_types[part.name].values()
                     waiting += filter(None, [self._side.named(part).extra])
-            # The loop has only left something in `waiting` if it found a secret.
-            # The entry also holds the type, so that no other object gets its id.
+            # The loop stops before it pops a secret type, so `waiting` is only empty if there is no secret. The entry
+            # also holds `kind`, which keeps that object alive, so that no other object gets its id.
             self._with_secret[id(kind)] = kind, bool(waiting)
         return self._with_secret[id(kind)][1]
 
@@ -468,7 +468,8 @@ class Values:
     def _union_from_json(self, value: Any, kind: TypeSchema) -> Any:
         """Convert the value of a union. If the union has tags, the result is ``[tag, converted value]``."""
         if self._attempts is None and type(value) in (list, dict):
-            # This is the outermost union. The cache goes into a copy, because other threads may use this object.
+            # This is the outermost union, so start a cache for `_outcome`. Other threads may use this `Values` too, so
+            # the conversion continues in a copy of it, which has the cache.
             remembering = copy.copy(self)
             remembering._attempts = {}  # noqa: SLF001 - the same class
             return remembering._union_from_json(value, kind)  # noqa: SLF001
@@ -494,8 +495,8 @@ class Values:
             alike = (tag for tag in fitting if self._keys(members[tag]) == self._keys(members[first]))
             best = next((tag for tag in alike if fitting[tag] == value), first)
             return [best, fitting[best]]
-        # Prefer the member of the exact JSON type. For a person, that only applies to a number such as `2.0`, which
-        # an int accepts too, but which is written as a float.
+        # Prefer the member of the exact JSON type: `str` for a string, `int` for `2`, and `float` for `2.0`. Input from
+        # a person only gets this preference for a number such as `2.0`. Otherwise the person must add the tag.
         if len(fitting) > 1 and (self._for_programs or _is_whole(value)):
             exact_type = _EXACT.get(type(value))
             exact = {tag: converted for tag, converted in fitting.items() if members[tag].exact_type == exact_type}
@@ -536,7 +537,8 @@ class Values:
     def _blame(self, value: Any, members: Sequence[TypeSchema]) -> None:
         """For a value that fits no member of a union, raise the error of the member that the user evidently meant.
 
-        That error can name the wrong field. If no single member stands out, return, and the caller raises its own.
+        The member's error is more helpful, because it can say which field is invalid. If no single member stands out,
+        this method returns, and its caller raises a general error.
         """
         meant = [member for member in members if member.type != "none"]
         if len(meant) > 1:
@@ -675,8 +677,8 @@ def _check_hashes(keys: list[Any], check: Callable[[list[int]], None]) -> list[A
     ``check`` is ``check_keys`` or ``check_elements``, which find different hashes that compete for the same slots.
     """
     if len(keys) > MAX_COLLISIONS:
-        # Only a few ints of up to 64 bits can have the same hash, so only larger ints are counted. Their hashes
-        # are counted as hexadecimal text, because as ints they could be chosen to collide in the Counter too.
+        # Only a few ints of up to 64 bits can have the same hash, so only larger ints are counted. The Counter is a
+        # dict itself, which chosen numbers could slow down too. So its keys are the hashes as hexadecimal text.
         counts = collections.Counter(hex(hash(key)) for key in keys if type(key) is int and key.bit_length() > 64)
         if max(counts.values(), default=0) > MAX_COLLISIONS:
             raise InvalidInput(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")

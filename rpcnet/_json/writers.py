@@ -1,9 +1,11 @@
 """Converts the objects of an application to the data of their JSON, in the process that has their classes.
 
-A *writer* is a function that does this for one annotation. pydantic itself writes each part that is *customised*, that
-is, for which the application has defined a serializer. It does so through an *adapter*, pydantic's object for one type.
-A *style* is rpcnet's own JSON or FastAPI's; see ``styles.py``. The *layout* of a class (``layouts.py``) says how its
-fields appear in a style, and has an adapter only if the class is one of pydantic's.
+A *writer* is a function that does this for one annotation. For example, the writer for ``list[Job]`` turns
+``[Job(due=date(2030, 1, 2))]`` into ``[{"due": "2030-01-02"}]``.
+
+The JSON has one of two styles, rpcnet's own or FastAPI's; see ``styles.py``. The ``Layout`` of a class (``layouts.py``)
+says how its fields appear in a style. If the application has defined a serializer for a class or a field
+(``is_customised``), pydantic writes it instead, with the class's ``TypeAdapter`` (``layout.adapter``).
 
 The rules of this file:
 
@@ -227,7 +229,7 @@ class Writers:
         if field.field.argument is not None:
             return write
 
-        # The constructor does not take this field, so the codec has neither sent nor checked it.
+        # The constructor does not take this field (`argument` is None), so the codec has accepted any value in it.
         def write_if_valid(value: Any) -> Any:
             try:
                 return write(value)
@@ -296,12 +298,12 @@ def _object(
     """
     # pydantic writes the customised and the computed fields, all in one call. The loop below puts the customised fields
     # in their places among the others.
-    delegated = {name for name, _, write, _ in steps if write is None} | set(layout.computed)
-    dump = dumping(layout.adapter, by_alias=by_alias) if delegated else None
+    for_pydantic = {name for name, _, write, _ in steps if write is None} | set(layout.computed)
+    dump = dumping(layout.adapter, by_alias=by_alias) if for_pydantic else None
     defaults = {name: field.default for name, field in layout.fields.items()}
 
     def write_object(value: Any) -> dict[str, Any]:
-        by_pydantic = {} if dump is None else dump(value, include=delegated)
+        by_pydantic = {} if dump is None else dump(value, include=for_pydantic)
         fields = {}
         for name, key, write, is_omitted in steps:
             if write is None:

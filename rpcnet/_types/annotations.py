@@ -218,11 +218,11 @@ def _describe_union(annotation: Any) -> Annotation:
 
 def shared_types(members: Iterable[Any]) -> dict[type, list[Any]]:
     """Return the Python types that belong to several members of a union, each with the list of those members."""
-    claimed: dict[type, list[Any]] = {}
+    members_by_type: dict[type, list[Any]] = {}
     for member in members:
         for runtime in runtime_types(member):
-            claimed.setdefault(runtime, []).append(member)
-    return {runtime: alike for runtime, alike in claimed.items() if len(alike) > 1}
+            members_by_type.setdefault(runtime, []).append(member)
+    return {runtime: alike for runtime, alike in members_by_type.items() if len(alike) > 1}
 
 
 def union_tags(members: Sequence[Any]) -> dict[Any, str]:
@@ -284,8 +284,8 @@ def root_of(described: Annotation) -> Any:
     """Return the annotation of the value that a pydantic ``RootModel`` or a registered class is sent as."""
     if described.form is Form.CUSTOM:
         return described.arguments[0]
-    # The root may be a union that contains the class itself. If `fields_of` is reading that union right now, calling
-    # it again would never end.
+    # The root may be a union that contains the class itself. `fields_of` then calls this function while it examines the
+    # union, and calling `fields_of` again would never end. `_adapting` has the classes for which it is running.
     root = class_fields(described.type)["root"].annotation
     return root if described in _adapting.get() else fields_of(described)["root"].annotation
 
@@ -365,8 +365,8 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
             fields = {name: _key_without_opaque(field) for name, field in fields.items()}
             return {name: _with_known_members(field) for name, field in fields.items()}
         fields = {name: _pydantic_field(described, field) for name, field in fields.items()}
-        # A field that may hold other types than it declares is better left to pydantic. But delegating it would change
-        # the released encoding, unless the class has a delegated field anyway.
+        # A field that may hold other types than it declares is better left to pydantic. That is only done if the class
+        # has a delegated field anyway. In any other class, released versions do not delegate such a field.
         if any(field.delegate for field in fields.values()):
             doubtful = (field for field in fields.values() if _may_hold_other_types(described, field))
             fields |= {field.name: delegated(described.type, field) for field in doubtful}
@@ -586,9 +586,9 @@ def _may_hold_other_types(owner: Annotation, field: Field) -> bool:
     if not has_own_schema(written) or not _has_converter(field.annotation):
         return False
     field_parts = list(_outside_classes(field.annotation))
-    # A Decimal does not count, because it would lose digits in JSON.
-    has_text = any(part.form is Form.LEAF and part.type is not decimal.Decimal for part in field_parts)
-    return has_text and not any(map(is_secret, field_parts))
+    # A Decimal does not count, because it would lose digits if its field were delegated, and so sent as JSON data.
+    has_leaf = any(part.form is Form.LEAF and part.type is not decimal.Decimal for part in field_parts)
+    return has_leaf and not any(map(is_secret, field_parts))
 
 
 def _also_unusable_types(field: Field, is_left_out: Callable[[Any], bool]) -> Callable[[Any], bool]:
@@ -601,7 +601,8 @@ def _also_unusable_types(field: Field, is_left_out: Callable[[Any], bool]) -> Ca
 
     def is_unusable(annotation: Any) -> bool:
         try:
-            # `annotation` is one member of a union. Whether it is in the way only shows in the whole field.
+            # `annotation` is one member of a union, and is valid alone. A clash with another member only shows when the
+            # annotation of the whole field is examined.
             if is_library_scalar(annotation) or is_message_type(annotation):
                 list(_outside_classes(field.annotation))  # This raises if the field cannot be sent.
         except ConfigError:
@@ -661,7 +662,7 @@ def extra_of(described: Annotation) -> Any:
     with contextlib.suppress(ConfigError, Unsupported):
         # This raises if the annotation cannot be sent.
         list(_walk("", written, {}, with_extra=False))
-        if not model.is_validated:  # No library checks the constraints of this class, so rpcnet does.
+        if not model.is_validated:  # Neither pydantic nor msgspec checks the constraints of this class, so rpcnet does.
             return with_constraints(written, described.class_name, converts=False, default=attrs.NOTHING) or written
         if _has_converter(written):
             return written
@@ -767,7 +768,7 @@ def check_annotation(annotation: Any, where: str) -> None:
     Raises:
         ConfigError: the annotation is not supported; the message names the place, the part and the rule.
     """
-    # Only the fields of classes may be an Iterable, so this first pass does not enter classes.
+    # Reject streams inside the value. This pass skips the fields of classes, where an `Iterable` means a `Sequence`.
     for place, written, _ in _walk(where, annotation, {}, lambda _: False):
         if is_stream(written):
             raise ConfigError(f"{place}: {show(written)} is not supported: {STREAM_IS_NO_VALUE}")

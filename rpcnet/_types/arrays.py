@@ -71,7 +71,10 @@ def _element_of(typecode: str) -> str:
 
 
 _TYPECODES = {_element_of(code): code for code in "QqLlIiHhBbfd"}
-"""The type code of ``array.array`` for each type of element that it supports. Of two equal codes, the later wins."""
+"""The type code of ``array.array`` for each type of element that it supports.
+
+If two codes have the same size on this machine, as ``q`` and ``l`` may, the code that is later in the string wins.
+"""
 _ADVICE = "; only numbers, bool, datetime64, timedelta64 and text can be sent"
 
 
@@ -243,7 +246,7 @@ def python_number(value: Any) -> Any:
     """Convert a number of numpy to the equal bool, int or float. Any other value is returned as it is."""
     numpy = sys.modules.get("numpy")
     is_number = numpy is not None and isinstance(value, numpy.generic) and value.dtype.kind in "biuf"
-    # A long double would lose digits, and a subclass its own data.
+    # A long double is not converted, because it would lose digits. An object of a subclass would lose its own data.
     return value.item() if is_number and value.itemsize <= 8 and type(value) is value.dtype.type else value
 
 
@@ -361,7 +364,8 @@ def _from_memory(numpy: Any, typed: TypedArray) -> Any:
     flat = numpy.frombuffer(typed.data, dtype) if len(typed.data) else numpy.empty(0, dtype)
     if not flat.flags.writeable or not flat.flags.aligned:
         flat = flat.copy()
-    if typed.element == "bool" and flat.view(numpy.uint8).max(initial=0) > 1:  # A peer may send any number.
+    # A bool must be the byte 0 or 1, but a peer may send any byte.
+    if typed.element == "bool" and flat.view(numpy.uint8).max(initial=0) > 1:
         flat = flat.view(numpy.uint8) != 0  # Not in place, because a data frame may map the message's bytes again.
     if name == "str" and flat.view(f"{order}u4").max(initial=0) > sys.maxunicode:
         raise ValueError("its text is not Unicode")

@@ -146,8 +146,9 @@ def with_constraints(
         converts: whether a value is replaced by what its validators return.
         default: the default of the parameter or field. It is accepted even if it breaks the constraints, because
             senders cannot always leave it out.
-        beside_any: whether to keep the constraints beside ``Any`` in a union, and so omit the attempt
-            ``_Skip.BESIDE_ANY``. ``field_hints.py`` passes True first, to learn whether a field needs that attempt.
+        beside_any: whether constraints in a union with ``Any``, as in ``PositiveInt | Any``, must be kept. The attempt
+            ``_Skip.BESIDE_ANY`` is then not made. ``field_hints.py`` passes True first, to learn whether a field needs
+            that attempt.
 
     Raises:
         Unsupported: an alias is invalid, or has constraints and contains itself.
@@ -422,8 +423,8 @@ def _takes_info(function: Callable[..., Any]) -> bool:
 def _needs_text(error: Exception, value: Any) -> bool:
     """Return whether an error of a validator only says that the value is not text.
 
-    The test is narrow, because a peer could otherwise provoke some other error in order to skip the validator. For a
-    value with parts, the error might be about one of the parts.
+    The test is narrow, because a peer could otherwise provoke some other error in order to skip the validator. So a
+    ``TypeError`` never counts for a container or an object with fields: it might be about one element or field.
     """
     if isinstance(error, AttributeError):
         return error.obj is value and error.name in dir(str)  # such as `value.split` on a list

@@ -264,7 +264,7 @@ class CoreSchema:
         if kind in _TEMPORAL and any(config.get(name, "iso8601") != "iso8601" for name in _TEMPORAL[kind]):
             return True
         if kind in ("model", "dataclass") and has_validator(schema["cls"]):
-            return False  # Only pydantic's classes have `__pydantic_validator__`. Their fields do not count here.
+            return False  # This is an inner class that pydantic has built, about which the caller asks separately.
         if kind == "definition-ref" and schema["schema_ref"] not in seen:
             seen.add(schema["schema_ref"])
             return self.is_customised(self.named[schema["schema_ref"]], config, seen)

@@ -95,7 +95,8 @@ def without_opaque(annotation: Any, is_opaque: Callable[[Any], bool], aliases: t
         # With a serializer, pydantic can write the type, whatever it is, so there is nothing to search. Otherwise only
         # the first argument is searched, because the other arguments are metadata.
         arguments = () if has_serializer(arguments[1:]) else arguments[:1]
-    elif origin is not types.UnionType and is_opaque(annotation):  # The origin of `A | B` would pass for a class.
+    # The origin of `A | B` is the class `UnionType`, which `is_opaque` would take for a class that cannot be sent.
+    elif origin is not types.UnionType and is_opaque(annotation):
         return OPAQUE
     elif isinstance(origin, type) and origin.__module__ not in _CONTAINER_MODULES:
         return annotation  # The arguments of an array or a generic class need not be types of values.
@@ -207,8 +208,9 @@ def delegated(cls: Any, field: Field) -> Field:
     is_in_dict = by_class and not is_root_model(cls)
     read = field_reader(cls)
     kinds = {part["type"] for part in parts}
-    # Whether the application's own code may write the value, or pydantic may mask it. Such code may represent an
-    # iterator, such as a file, without using it up, so `dump` then only rejects Python's own iterators.
+    # `is_custom` says that a serializer of the application may write the value, or that pydantic may mask it. Normally
+    # `dump` rejects any iterator, because pydantic would use it up. But a serializer may write, say, only the name of
+    # an open file. So with `is_custom`, only Python's own iterators, such as generators, are rejected.
     is_custom = serializes_field(cls, name) or CoreSchema(adapter.core_schema).may_hide(adapter.core_schema)
 
     def dump(owner: Any, *, exclude_unset: bool) -> Any:
@@ -290,8 +292,9 @@ def with_delegates(model: Model, fields: Mapping[str, Field]) -> Model:
     A ``Model`` is rpcnet's description of a class, and its ``build`` creates an object from a dict of its fields.
     """
     build = functools.partial(_build, model.build, fields)
-    # `has_code` says that building an object may change its fields. For other classes, the receiver may undo a repeated
-    # change such as `self.price *= 100` (`codec/rebuilding.py`). `can_restore=False` turns that off.
+    # `has_code` says that building an object may change its fields. With `can_restore`, the receiver would set changed
+    # fields back to the values that have arrived (`codec/rebuilding.py`). That is turned off here, where the value that
+    # has arrived may be JSON data.
     return attrs.evolve(model, fields=fields, build=build, has_code=True, can_restore=False)
 
 

@@ -174,8 +174,8 @@ def _has_same_details(value: Any, other: Any) -> bool:
     parts = _parts(value)
     other_parts = _parts(other)
     if parts is None or other_parts is None:
-        # The reprs must be equal too. But the repr of `object` only shows the address, and so says nothing about the
-        # details. A value with that repr always passes.
+        # The reprs must be equal too. But a class without a `__repr__` only shows the object's address, which always
+        # differs. So a value also passes if its repr is the one that it has inherited from `object`.
         return repr(value) in (repr(other), object.__repr__(value))
     return len(parts) == len(other_parts) and all(map(is_default, parts, other_parts))
 
@@ -356,13 +356,13 @@ def own_code(cls: Any, fields: Iterable[Field]) -> OwnCode | None:
     hook = _post_init_hook(cls)
 
     # A handwritten `__init__` is the class's own code. So is a generated one that first calls `__attrs_pre_init__`.
-    # An `ApplicationError` is an exception to that: its own `__init__` is skipped, and its fields are set directly.
+    # That does not apply to an `ApplicationError`, whose own `__init__` is skipped. Its fields are set directly.
     is_error = issubclass(cls, ApplicationError)
     if not is_error and (not _is_generated(cls.__init__) or hasattr(cls, "__attrs_pre_init__")):
         return OwnCode(_written_constructor(cls, fields), is_in_constructor=False)
 
-    # The constructor is generated. It may still run converters, validators, setters and a hook. Calling it is not
-    # enough if it would convert a field again, or if there is a field that it does not take.
+    # The constructor is generated. It may still run converters, validators, setters and a hook. The receiver cannot
+    # simply call it if a converter would get a value that is converted already, or if it does not take every field.
     stores_unchanged = all(field.convert is None and field.argument is not None for field in fields)
     if is_error and cls.__init__ is not ApplicationError.__init__:
         stores_unchanged = False

@@ -258,7 +258,8 @@ class _Shape:
         """The first keys of all aliases, unless such a key is the name of its own field."""
         self._targets = {name: paths[0] for name, paths in self._paths.items() if paths[0] != [name]}
         """For each key that ``rename`` moves: the path to which its value goes."""
-        # Paths with a negative index are moved to the end, so that they are filled when their lists are complete.
+        # A path such as `["at", -1]` counts from the end of a list, so `rename` must fill it after the other paths into
+        # that list. Removing such entries and adding them again moves them to the end of `_targets`.
         from_end = [name for name, path in self._targets.items() if type(path[-1]) is int and path[-1] < 0]
         self._targets |= {name: self._targets.pop(name) for name in from_end}
         self._accepted = {name for name, path in self._targets.items() if path[0] not in self._paths} - self._aliases

@@ -199,7 +199,7 @@ def _extra_items(cls: Any) -> Any:
         return None
     # Without ``extra_items``, the attribute is missing or is the sentinel ``NoExtraItems``. ``Never`` allows no value.
     if extra not in (typing.Never, None) and not repr(extra).endswith("NoExtraItems"):
-        # Resolve forward references. `get_type_hints` only does that for the annotations of an object, hence `holder`.
+        # Resolve forward references. `get_type_hints` only takes an object that has annotations, so `holder` is one.
         holder = types.SimpleNamespace(__annotations__={"it": extra})
         module_names = getattr(sys.modules.get(cls.__module__), "__dict__", {})
         try:
@@ -251,8 +251,8 @@ def _struct(cls: Any) -> Model:
     enum_adapters = field_adapters(hints, _enum_number)
     defaults = [(name, field.default) for name, field in fields.items() if field.is_optional]
 
-    # Before 0.20, msgspec aborts the process if it converts an object and __post_init__ then assigns a container. So
-    # it gets a dict in that case.
+    # Before 0.20, msgspec aborts the process if it reads the fields from the attributes of an object, and
+    # `__post_init__` then assigns a container. So if that could happen, `build` passes the fields as a dict.
     is_old = [int(part) for part in msgspec.__version__.split(".")[:2]] < [0, 20]
     needs_dict = is_old and hasattr(cls, "__post_init__") and not cls.__struct_config__.array_like
 

@@ -169,7 +169,8 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
 
     def build(values: _Fields) -> Any:
         # Pass the fields that the constructor takes, except for defaults. `argument` is the constructor's parameter for
-        # a field, which may be an alias, or None if there is no such parameter. Before 2.11, pydantic needs that key.
+        # a field, which may be an alias; None if there is no such parameter. Before 2.11, pydantic cannot be told to
+        # accept the names of fields (`by_name` is false), so the key must be `argument`.
         arguments = {
             name if by_name else argument: value
             for name, value in _adapted(values, encoders).items()
@@ -282,7 +283,8 @@ class _Models:
             if name in stored:
                 if name in set_names or name not in self._optional:
                     values[name] = stored[name]
-                # The test with `is` only saves a call. If the field has a factory, no value equals `field.default`.
+                # The test with `is` only saves a call. If the field has a factory, `field.default` is an
+                # `attrs.Factory`, which equals no value, so the field is always sent.
                 elif stored[name] is not field.default and not is_default(stored[name], field.default):
                     # The field was never set, but the receiver cannot know its value.
                     values[name] = stored[name]
@@ -368,8 +370,8 @@ class _Models:
         if self._alias_keys.isdisjoint(extra) or _keys_of(self._cls) is None:
             return self._validate(inputs)
 
-        # Some extra fields have the key of an alias, and `spellings.py` needs those keys for the declared fields. So
-        # these extra fields bypass the validation, and are added afterwards, except in case 4.
+        # `spellings.py` will rename `user_id` to `userId`, which would clash with the extra field of that name. So such
+        # extra fields bypass the validation, and are added afterwards. If they have a declared type, that is case 4.
         if _extra_annotation(self._cls) is not Any:
             reject_repeated(self._alias_keys, extra)
         repeated = {key: inputs.pop(key) for key in extra if key in self._alias_keys}
@@ -428,7 +430,10 @@ def _gets_objects(part: Mapping[str, Any]) -> bool:
 
 
 def _takes_names(part: Mapping[str, Any]) -> bool:
-    """Return False if a part of a core schema is a class that may not accept the names of its fields."""
+    """Return whether a part of a core schema certainly accepts the names of fields.
+
+    A class does if it has ``validate_by_name`` and no ``__init__`` of its own. Parts that are not classes always pass.
+    """
     return "config" not in part or (part["config"].get("validate_by_name") and not part.get("custom_init"))
 
 

@@ -8,7 +8,10 @@ from typing import Any
 
 
 def has_validator(cls: Any) -> bool:
-    """Return whether a class has pydantic's fields, schema, validator and serializer, even if only by inheritance."""
+    """Return whether a class has pydantic's fields, schema, validator and serializer, even if only by inheritance.
+
+    That is true for every model and pydantic dataclass, whether or not the application has written validators for it.
+    """
     return hasattr(cls, "__pydantic_validator__") and hasattr(cls, "__pydantic_fields__")
 
 

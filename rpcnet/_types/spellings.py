@@ -224,8 +224,8 @@ class Spellings:
         """Return the validated object, or raise the error that refuses the data.
 
         Args:
-            prefers_names: whether all classes in the schema accept names (``keys.takes_names`` says that any does). A
-                value that the run with names delivers unchanged then stays so, as in a call of the constructor.
+            prefers_names: whether all classes in the schema accept names. If the run with names leaves a value as it
+                was sent, that run is then right about the value, because the class's constructor would do the same.
         """
         if self._aliased == self._named:
             return self.with_aliases()  # No field with an alias was sent.
@@ -239,6 +239,7 @@ class Spellings:
         # The runs disagree, or have failed. Find out which keys the validators ask for. From here on, `aliases` and
         # `names` are the two runs, and `names.asked` has the fields for which the validators need the name.
         aliases, names = self._probed(aliased_outcome, named_outcome)
+        # `takes_names` says that at least one class in the schema is configured to accept names.
         seems_alias_only = not aliases_failed and not names.asked and not self._keys.takes_names
         if seems_alias_only and self._can_ignore_names(aliases, names):
             return aliased_outcome  # The class and its validators only know aliases, as is usual with FastAPI.
@@ -260,9 +261,9 @@ class Spellings:
 
     def with_aliases(self) -> Any:
         """Return the object from a single run, with the keys that validators get in FastAPI."""
-        # A validator may add a field under its name, so pydantic should read names too. That is only safe if no name
-        # can come from the caller's data, because it would get past a check of the alias. JSON data never gets this
-        # option, and is read as in FastAPI.
+        # A validator may add a field under its name, so pydantic should read names too. But a name in the caller's data
+        # would then be read as well, without passing the validator's check of the alias. So names are only allowed if
+        # the renaming has left none (`_strays`). They are never allowed for JSON data, which is read as in FastAPI.
         may_add_names = self._is_by_name and not self._strays
         # With None, the configuration of the class decides whether pydantic reads names.
         return self._validate(copied_data(self._aliased), by_name=may_add_names or None)

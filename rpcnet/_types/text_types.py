@@ -28,7 +28,7 @@ class TextType:
     classes: tuple[type, ...]
     """The classes of the values."""
     read: Callable[[Any], Any]
-    """Returns the value for a string, or raises ValueError."""
+    """Returns the value for a string. Invalid input raises ValueError, or ArithmeticError as for the fraction "1/0"."""
     write: Callable[[Any], Any] = str
     """Returns the string for a value, or raises ValueError."""
     wire: type = str
@@ -74,7 +74,8 @@ def text_type(cls: type) -> TextType | None:
 def _read_fraction(cls: type, text: str) -> Any:
     if len(text) > _MAX_FRACTION_LENGTH:
         raise ValueError("too long")
-    return cls(*map(int, text.split("/", 1)))  # Given the text, the class itself would expand "1e999999999".
+    # `Fraction(text)` would also accept "1e999999999", and compute that huge number. `int` rejects exponents.
+    return cls(*map(int, text.split("/", 1)))
 
 
 def _read_address(cls: type, text: str) -> Any:
@@ -89,7 +90,9 @@ def _read_name_email(cls: Any, text: str) -> Any:
     name, separator, email = text.removesuffix(">").rpartition(" <")
     if not separator or not text.endswith(">") or "\r" in name or "\n" in name:
         raise ValueError("expected a name and an address, on one line")
-    if '"' in name and "@" in name:  # str() puts it in quotes without escaping it, which could give two addresses
+    # If the name has an @, `str()` of a NameEmail puts the name in quotes, but does not escape the quotes inside it.
+    # The name `" <eve@example.org>, "` would then give a text that a mail program reads as two addresses.
+    if '"' in name and "@" in name:
         raise ValueError("the name has both a quotation mark and an @")
     if importlib.import_module("pydantic").validate_email(email)[1] != email:
         raise ValueError("the address is not in its normal form")

@@ -67,7 +67,10 @@ def read_zoned(text: str, sent: Zone) -> dt.datetime:
 
 
 def _without_zone(moment: dt.datetime, key: str, subject: str | None, reason: str) -> dt.datetime:
-    """Return a datetime as it is, and log why it has no zone. Each ``subject`` is only logged once."""
+    """Return a datetime as it is, and log why it has no zone.
+
+    The warning is only logged once for each ``subject``: the key of the zone, or None for all zones that are missing.
+    """
     if subject not in _reported:
         _reported.add(subject)
         _log.warning("a datetime in the time zone %.60r arrives with a fixed offset, because %s", key[:60], reason)

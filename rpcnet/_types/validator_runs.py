@@ -92,7 +92,8 @@ def isolated(validate: Callable[..., Any], data: Any) -> Callable[..., Any]:
     def validate_copy(run_data: Any, **options: Any) -> Any:
         is_first_run = next(runs) == 0
         if not is_first_run and saved_copies:
-            # Replace the objects by their saved copies, and copy those again to keep them for further runs.
+            # The inner call replaces the objects by their saved copies. The outer call copies those, so that this run
+            # cannot modify the saved copies, which further runs need.
             run_data = _cloned(_cloned(run_data, saved_copies), {})
         return validate(run_data, **options)
 
