@@ -20,7 +20,7 @@ from types import TracebackType
 from typing import Self
 
 import trio
-from zeroconf import ServiceBrowser, ServiceInfo, ServiceListener, Zeroconf
+from zeroconf import ServiceInfo, ServiceListener, Zeroconf
 
 import rpcnet
 from rpcnet._net.addresses import (
@@ -168,7 +168,7 @@ class LocalNetwork:
             try:
                 if self._about is not None:
                     opened.zeroconf.register_service(self._about)
-                ServiceBrowser(opened.zeroconf, _TYPE, listener=found)
+                opened.zeroconf.add_service_listener(_TYPE, found)  # Its thread ends when zeroconf is closed.
             except BaseException:
                 opened.close()
                 raise

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import socket
+import threading
 
 import pytest
 
@@ -34,6 +35,16 @@ async def test_a_node_finds_only_nodes_of_its_own_cluster(monkeypatch: pytest.Mo
         ):
             assert await here.addresses() == [first]
             assert {node.name for node in b.registry.nodes()} == {"a", "b"}
+
+
+async def test_no_thread_of_zeroconf_outlives_the_block() -> None:
+    def browsers() -> set[threading.Thread]:
+        return {thread for thread in threading.enumerate() if thread.name.startswith("zeroconf")}
+
+    before = browsers()
+    async with LocalNetwork("shop", interfaces=LOOPBACK):
+        assert browsers() > before
+    assert browsers() == before
 
 
 @pytest.mark.parametrize("address", ["here:7946", "0.0.0.0:7946", "192.168.1.5", "192.168.1.5:0"])
