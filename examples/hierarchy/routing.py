@@ -80,11 +80,11 @@ class Router:
         leaders = self._patient("abroad")
         return await leaders.stub(Router, where=f"region={region}", wait_for_worker=PATIENCE).ask(region)
 
-    def _patient(self, where: str) -> rpcnet.ClusterClient:
-        """Return a client that keeps retrying, for the node in the attribute ``where``: "home" or "abroad"."""
-        node: rpcnet.Node | None = getattr(self, where)
+    def _patient(self, cluster: str) -> rpcnet.ClusterClient:
+        """Return a client that keeps retrying, for this process's node in one ``cluster``: "home" or "abroad"."""
+        node: rpcnet.Node | None = getattr(self, cluster)
         if node is None:
-            raise rpcnet.Unavailable(f"this node of {self._region} is not {where}")
+            raise rpcnet.Unavailable(f"this node of {self._region} is not {cluster}")
         return _client_of(node)
 
 
