@@ -1,13 +1,13 @@
-// Three charts with one time axis: how many calls, how long they take, how many fail. What happened to members stands on
-// the axis, too.
+// Three charts with one time axis: how many calls, how long they take, how many fail. A vertical line marks each moment at
+// which a member was suspected or failed.
 
 import { clock, duration, markOf, number } from "./words.js";
 
-const WINDOW = 600; // seconds
-const LEAST = 60;
-const BESIDE = 620; // pixels from which on the charts stand beside each other
-const BETWEEN = 24; // as in style.css
-const GAP = 25; // seconds; samples are ten apart while nobody looks
+const WINDOW = 600; // the most seconds that the time axis shows
+const LEAST = 60; // the fewest seconds that it shows
+const BESIDE = 620; // the least width, in pixels, at which the charts are side by side
+const BETWEEN = 24; // pixels between two charts, as in style.css
+const GAP = 25; // seconds without a sample that break a line; while no page is open, samples are 10 s apart
 
 const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 
@@ -36,7 +36,7 @@ const CHARTS = [
   { title: "Errors per second", show: number, lines: [{ label: "errors/s", row: 3, colour: "failed", fill: true }] },
 ];
 
-/** Let lines end where nothing was measured. */
+/** Insert a row of nulls wherever samples are missing, so that the lines are interrupted there. */
 function withGaps(rows) {
   return rows.flatMap((row, at) => (at && row[0] - rows[at - 1][0] > GAP ? [[row[0] - 0.1, null, null, null, null], row] : [row]));
 }
@@ -51,8 +51,8 @@ export class Charts {
   }
 
   /**
-   * @param {Array} history - of each moment the time, and the four figures.
-   * @param {Array} events - what is marked on the axis.
+   * @param {Array} history - rows of `[time, calls per second, median, p99, errors per second]`.
+   * @param {Array} events - the cluster's events, of which suspicions and failures are marked.
    */
   show(history, events, now) {
     this.events = events;

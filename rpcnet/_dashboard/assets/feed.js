@@ -1,8 +1,8 @@
-// The stream of differences, and everything else that is asked of the server. Each request carries the token, if there
-// is one; that is why the stream is read with fetch: an EventSource could send it only within the address.
+// All requests to the server, including the feed: the stream of changes to the cluster's state. Each request carries
+// the token, if there is one. So the feed is read with fetch: an EventSource could only send the token in the URL.
 
 const RETRY_SECONDS = 2;
-const SILENCE_SECONDS = 25; // the server says something every ten
+const SILENCE_SECONDS = 25; // a live server sends a message at least every 10 s
 
 let token = sessionStorage.getItem("token");
 
@@ -17,8 +17,8 @@ export function ask(path, options = {}) {
 
 /**
  * Follow the feed forever.
- * @param {object} hears - `begin()` for each new stream, `news(object)`, `lost()` while there is none, and
- *   `refused(again)`, which calls back when there is another token.
+ * @param {object} hears - the callbacks: `begin()` for each new stream, `news(object)` for each message, `lost()` after
+ *   a stream has ended or failed, and `refused(again)` if the token is rejected, which calls `again` to retry.
  */
 export async function follow(hears) {
   for (;;) {

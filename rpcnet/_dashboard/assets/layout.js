@@ -1,12 +1,12 @@
 // Where the members are on the map: on a ring, in order of their zones and names. When there are many, the ring has
-// several rows. A cluster that has fallen apart is two rings, with nothing between them.
+// several rows. A partitioned cluster has two rings: this side, and the members that are out of reach.
 
-const MIN_HOLE = 0.45; // of the radius, for what is written inside
-const LARGEST = 30; // pixels between two members
+const MIN_HOLE = 0.45; // the share of a ring's radius that stays free for the text in its centre
+const LARGEST = 30; // the largest distance between two members, in pixels
 const MOST_LABELS = 36;
-export const LONGEST = 14; // letters of a name
-const LETTER = 7; // pixels
-const ZONE_LABEL = 26; // pixels all around
+export const LONGEST = 14; // the most letters of a name that are shown
+const LETTER = 7; // the width of a letter, in pixels
+const ZONE_LABEL = 26; // the margin around a ring for labels, in pixels
 
 const order = new Intl.Collator("en", { numeric: true });
 const zoneOf = ({ record }) => record.tags.zone ?? "";
@@ -26,6 +26,7 @@ export function place(members, isLost, width, height) {
   return { spots, rings };
 }
 
+/** Return the area for each ring: its centre, half its width (`wide`) and half its height (`high`). */
 function circles(here, lost, width, height) {
   const middle = { x: width / 2, y: height / 2 };
   if (!lost) return [{ ...middle, wide: width / 2, high: height / 2 }];
@@ -39,6 +40,10 @@ function circles(here, lost, width, height) {
     isWide ? { x: centres[number], y: middle.y, wide: room, high: height / 2 } : { x: middle.x, y: centres[number], wide: width / 2, high: room });
 }
 
+/**
+ * Arrange members in one area, add their positions to `spots`, and return the ring. A row is one of the ring's
+ * concentric circles, and a column has the members at the same angle. An empty column separates two zones.
+ */
 function ring(members, { x, y, wide, high }, spots) {
   const zones = zonesOf(members);
   const gaps = zones.length > 1 ? zones.length : 0;
@@ -76,7 +81,7 @@ function zonesOf(members) {
   return zones;
 }
 
-/** As many rows as leave the most room between two members, also on the innermost one. */
+/** Return the number of rows that leaves the largest distance between neighbours in the innermost row. */
 function rowsFor(count, gaps, radius) {
   let best = { rows: 1, distance: 0 };
   for (let rows = 1; rows <= 24; rows += 1) {

@@ -24,7 +24,7 @@ const search = new Search($("search"), $("found"), store, (found) => {
   map.move();
   table.update();
 });
-let isLost = false;
+let isLost = false; // whether the page has lost its connection to the server
 
 // --- parts of the overview
 
@@ -67,6 +67,7 @@ function showVerdict() {
   $("overview").classList.toggle("is-split", store.isSplit());
 }
 
+/** Name the node whose view of the cluster is shown. */
 function showEyes() {
   const { name } = store.cluster;
   if (name && $("eyes").dataset.name !== name) $("eyes").replaceChildren("seen from ", make("a", { href: linkTo(name) }, name));

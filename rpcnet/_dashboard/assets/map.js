@@ -4,17 +4,18 @@ import { LONGEST, place } from "./layout.js";
 import { VITALS } from "./store.js";
 import { counted, looks, number } from "./words.js";
 
-const QUIET = 2; // phi below which nothing is drawn
-const SUSPICIOUS = 8; // phi that fills the arc
-const PULSE = 1200; // milliseconds that a change is pointed out
-const NEAR = 18;
+// An arc around a member shows its phi: the evidence that the member has failed.
+const QUIET = 2; // phi below which no arc is drawn
+const SUSPICIOUS = 8; // phi at which the arc is a full circle
+const PULSE = 1200; // milliseconds for which a growing circle marks a change of state
+const NEAR = 18; // pixels within which the pointer selects a member
 const isCalm = matchMedia("(prefers-reduced-motion: reduce)");
 
 export class MemberMap {
   constructor(canvas, tip, store, open) {
     Object.assign(this, { canvas, tip, store, open });
     this.context = canvas.getContext("2d");
-    this.drawn = new Map(); // by id: where a member is at this moment
+    this.drawn = new Map(); // by id: the member's dot, with its current values and the `wanted` ones
     this.found = null; // the ids that the search has found
     this.pointed = null;
     new ResizeObserver(() => this.resize()).observe(canvas);
@@ -43,7 +44,7 @@ export class MemberMap {
     this.update();
   }
 
-  /** Find the new places; what is drawn moves there. */
+  /** Compute the new position of each member, and start the animation towards it. */
   update() {
     if (!this.width || !this.colours) return;
     const members = [...this.store.members.values()];
@@ -74,7 +75,7 @@ export class MemberMap {
     this.frame = requestAnimationFrame(step);
   }
 
-  /** Bring everything nearer to where it is to be; return whether something still moves. */
+  /** Move each dot one step towards its `wanted` values; return whether another frame is needed. */
   advance(now) {
     let moves = false;
     for (const dot of this.drawn.values()) {
@@ -173,7 +174,7 @@ export class MemberMap {
     context.fillText(zone.name, ring.x + far * Math.cos(middle), ring.y + far * Math.sin(middle));
   }
 
-  /** The crack between two sides. */
+  /** Draw a zigzag line between the rings of the two sides of a partition. */
   drawCut(here, there) {
     const { context } = this;
     const isWide = there.x > here.x;

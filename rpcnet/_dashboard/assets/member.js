@@ -113,7 +113,7 @@ export class MemberPage {
   }
 }
 
-/** Say of each method in one line what its calls were like. */
+/** Summarize the calls of each method in one line. */
 function served(methods = {}) {
   return Object.fromEntries(Object.entries(methods).map(([name, { statuses, seconds }]) => {
     const calls = Object.values(statuses).reduce((sum, count) => sum + count, 0);

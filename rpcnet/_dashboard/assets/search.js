@@ -1,9 +1,9 @@
-// Searching the members: by a part of the name, here; and by selector, which the server understands.
+// The search for members. The text is matched against their names in the browser, and as a selector on the server.
 
 import { ask } from "./feed.js";
 import { members, setText } from "./words.js";
 
-const REST = 120; // milliseconds after the last key
+const REST = 120; // milliseconds after the last keystroke at which the search starts
 
 export class Search {
   /** @param {(found: Set | null) => void} tell - what is called with the ids that match, null for all. */

@@ -3,7 +3,7 @@
 import { Charts } from "./charts.js";
 import { ago, arrange, counted, duration, glyph, make, number, percent, setText } from "./words.js";
 
-const EVERYTHING = "All services"; // the name of a service has no space
+const EVERYTHING = "All services"; // no real service can have this name, because of the space
 const NOTHING = [null, null, null, null, null];
 const CALLS = 0; // positions in the figures of a service
 const SERVER_ERRORS = 4; // without ordinary responses such as NotFound

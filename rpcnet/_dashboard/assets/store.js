@@ -1,8 +1,9 @@
-// What the page knows of the cluster: the differences of the feed, put together.
+// The page's copy of the cluster's state. The server's feed only sends differences, which the store applies.
 
 const MOST_EVENTS = 400;
 const MOST_SAMPLES = 300;
 
+// The position of each value in a member's `vitals`, the numbers that change all the time; see `_Member` in board.py.
 export const VITALS = { phi: 0, load: 1, rtt: 2, rate: 3, p50: 4, p99: 5, errors: 6 };
 
 export class Store {
@@ -11,16 +12,16 @@ export class Store {
   }
 
   reset() {
-    /** By id: the record, the vitals, and what its calls were like at the times of `times`. */
+    /** By id: the member's `record`, its `vitals`, and the `history` of its calls for the charts. */
     this.members = new Map();
     this.events = [];
     this.samples = [];
     this.cluster = {};
     this.services = { rows: [], count: 0, errors: [], avoided: [], pools: [], oldest: [], workers: 0, answered: 0 };
-    this.skew = 0;
+    this.skew = 0; // seconds by which the server's clock is ahead of the browser's
   }
 
-  /** Take what is new, and return which parts changed. */
+  /** Apply one message of the feed, and return that message. */
   take(news) {
     this.skew = news.now - Date.now() / 1000;
     for (const record of news.members ?? []) {

@@ -1,10 +1,10 @@
-// The table of members. Only the rows that can be seen exist.
+// The table of members. Only the rows in view are in the DOM; the spacers `before` and `after` stand for the others.
 
 import { VITALS } from "./store.js";
 import { ago, duration, glyph, linkTo, looks, make, number, setText } from "./words.js";
 
 const ROW = 36; // pixels, as in style.css
-const BEYOND = 6;
+const BEYOND = 6; // extra rows above and below the visible ones
 const SEVERITY = { failed: 0, suspect: 1, slow: 2, alive: 3, left: 4 };
 
 const order = new Intl.Collator("en", { numeric: true });

@@ -1,4 +1,4 @@
-// What happened, the latest first. What happens to many members at once is one line.
+// The list of cluster events, the latest first. If the same happens to many members at once, they share one line.
 
 import { arrange, clock, glyph, linkTo, make, markOf, members, titleOf, verbOf } from "./words.js";
 

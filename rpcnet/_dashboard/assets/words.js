@@ -1,8 +1,8 @@
-// How things are called and written, and the small tools to put them on the page.
+// Formatting of names, numbers and times, and small helpers for the DOM.
 
 export const STATES = ["alive", "suspect", "failed", "left"];
 
-/** What a member looks like: its state, but for those that are alive and slow by their own account. */
+/** Return the state to show for a member: its real state, or "slow" if it is alive and reports stalls. */
 export function looks(record) {
   return record.state === "alive" && record.stall >= 1 ? "slow" : record.state;
 }
@@ -50,7 +50,7 @@ export const percent = (share) => `${number(100 * share)}%`;
 export const counted = (count, word) => `${whole.format(count)} ${word}${count === 1 ? "" : "s"}`;
 export const members = (count) => counted(count, "member");
 
-/** Make an element; what is given as text stays text. */
+/** Create an element. A child that is a string becomes text, and is never parsed as HTML. */
 export function make(tag, attributes = {}, ...children) {
   const element = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) if (value != null) element.setAttribute(name, value);
@@ -72,7 +72,7 @@ export function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
-/** Make the children of an element the given ones. Those that stay are not moved: that would lose clicks on them. */
+/** Replace the children of an element. A child that stays is not moved, because moving it would lose a click on it. */
 export function arrange(place, children) {
   const wanted = new Set(children);
   for (const child of [...place.children]) if (!wanted.has(child)) child.remove();
