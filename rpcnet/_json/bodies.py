@@ -1,15 +1,19 @@
 """The format of *JSON calls*, in which the node writes results and errors as JSON. See docs/protocol.md.
 
-The arguments begin with a *head* of three bytes: ``0x42``, the number of the JSON style, and whether the arguments are
-*separate*. Usually they are not, and an ordinary list of arguments follows. Separate arguments are a list in which each
-argument is None if it is omitted, JSON text for the node to read, or the bytes of its own encoding.
+The body of such a request has a *head* of three bytes, and then a CBOR list with the arguments::
 
-A result is JSON text inside a CBOR tag, or plain data after the marker ``DATA``.
+    0x42 | the number of the JSON style | 1 if the arguments are separate, else 0 | the list
+
+Usually the gateway has converted all arguments from JSON, and the list is the same as in any other call. If the
+gateway must omit an argument, or cannot convert one, the arguments are *separate*. Each entry of the list is then None
+for an omitted argument, a string of JSON for the node to convert, or bytes with the CBOR of a converted argument.
+
+The body of a result is JSON text inside a CBOR tag, or plain data after the marker ``DATA``.
 
 The rules of this file:
 
-* Ordinary arguments are a CBOR array, whereas the head is a CBOR string. So a node that does not know JSON calls
-  refuses them, and a worker process recognizes them without help from its node.
+* The body of any other request starts as a CBOR array, whereas the head is a CBOR string. So an older node refuses a
+  JSON call instead of misreading it, and a worker process recognizes a JSON call without help from its node.
 * JSON is marked as such, so neither side can take an ordinary value for JSON, whatever middleware has returned.
 """
 
