@@ -84,6 +84,10 @@ def isolated(validate: Callable[..., Any], data: Any) -> Callable[..., Any]:
 
     Validators may modify the objects in their input, and a later run must not see those changes. The input of a run may
     be another form of ``data``, with other lists and dicts around the same objects.
+
+    1. Before any run, a copy of each object in ``data`` is saved. No validator ever gets these saved copies.
+    2. The first run gets the original objects, and may modify them.
+    3. Each later run gets its input with fresh copies of the saved copies in place of the originals.
     """
     saved_copies = dict[int, Any]()  # the untouched copy of each object; see `_cloned`
     runs = itertools.count()
@@ -103,8 +107,9 @@ def isolated(validate: Callable[..., Any], data: Any) -> Callable[..., Any]:
 def _cloned(value: Any, copies: dict[int, Any]) -> Any:
     """Copy objects and their fields. Unlike ``deepcopy``, leave private attributes alone: they may hold resources.
 
-    ``copies`` has a pair of original and copy for each object that has been copied, by the id of the original. An
-    object that is in there already is replaced by that copy.
+    ``copies`` maps ``id(original)`` to ``(original, copy)``, and is both input and output. An object that is in
+    ``copies`` already is replaced by its copy, and each newly copied object is added. Plain dicts, lists and tuples are
+    never added: they are rebuilt every time.
     """
     kind = type(value)
     if kind in (str, int, float, bool) or value is None:
@@ -167,12 +172,14 @@ def _has_changed(value: Any, other: Any, sent: Any) -> bool:
     ``other`` is the value that the other run has at the same place, and is known to differ from ``value``.
 
     Comparing ``value`` with ``sent`` would prove nothing, because parsing changes a value too, as from text to a date.
-    So the change only counts if the value was removed, or if ``other`` equals ``sent``: the value can arrive intact,
-    and in this run it has not.
+    So a change only counts in these three cases::
+
+        sent      value    other    why it counts
+        " Admin"  "guest"  "admin"  this run has replaced a string, and the other run has at most normalized it
+        5         ABSENT   any      this run has removed the value
+        5         0        5        the other run shows that the value can arrive intact
     """
     if type(value) is type(other) is type(sent) is str and _folded(value) != _folded(sent) == _folded(other):
-        # This run has really changed the text, and the other run has at most normalized it. For example, " Admin" was
-        # sent, and the two runs have "guest" and "admin".
         return True
     was_removed = value is ABSENT and sent is not ABSENT
     return was_removed or not differing_paths(other, sent)
@@ -191,7 +198,9 @@ def differences(
     Args:
         first: one result, or a part of it.
         second: the same part of the other result.
-        sent: the same part of the data that was sent, with fields under their names.
+        sent: the same part of the data that was sent, with fields under their names. It is ``ABSENT`` if that part was
+            not sent, and ``_UNKNOWN`` if there is no way to tell. It is only copied into each ``Difference``, and does
+            not affect which places differ.
         path: the path to this part.
         seen: the ids of the pairs of containers and objects that have been compared already.
     """

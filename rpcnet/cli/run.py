@@ -1,7 +1,12 @@
 """``rpcnet run module:app``: serve an application on a node.
 
-The command imports the application, or with ``--workers`` creates a ``ProcessPool`` whose processes import it. It then
-builds a node from its options, unless the application is itself a node, and passes that to ``_serving.py``.
+The command takes these steps:
+
+1. ``_load_and_serve`` sets up the log, and passes the next two steps to ``run_until_signal`` in ``_serving.py``.
+2. ``_load`` imports the application. With ``--workers``, it creates a ``ProcessPool`` whose processes import the
+   application instead. No event loop runs yet, because the application determines whether an asyncio loop is needed.
+3. ``_serve`` runs in the event loop. It builds a node from the options, unless the application is itself a node, and
+   serves until a signal arrives.
 
 Two different things are called reload:
 
@@ -337,6 +342,14 @@ class _Supervisor:
       ends it immediately.
     * The child also drains if this process dies unexpectedly. For that, the child gets one end of a pipe with the
       hidden option ``--ends-with``, and notices when the other end is closed; see ``_end_with``.
+
+    Three tasks share this object. :meth:`run` starts one child after another, and the other two tasks end the child::
+
+        event            task             sends the child          afterwards, `run`
+        a file changes   watch_files      SIGTERM, at most once    starts the next child
+        a signal comes   forward_signals  that signal, every time  returns the exit code, because `_is_over` is set
+
+    Both tasks set ``_is_stale``. So if a child ends while that event is not set, the child has ended on its own.
     """
 
     command: Sequence[str]

@@ -71,7 +71,7 @@ class ReportedLoad:
 
 
 _IDLE = ReportedLoad(0, 0.0)
-"""Marks a report that is to be dropped, in :meth:`ReportedLoads.after`."""
+"""A report of no calls. Idle nodes are not stored, so :meth:`ReportedLoads.after` uses it to drop a node's report."""
 
 
 @attrs.frozen(eq=False)
@@ -128,17 +128,31 @@ class _Answers:
 
 
 class LoadEstimator:
-    """Collects what one program learns about the nodes that it calls."""
+    """Collects what one program learns about the nodes that it calls.
+
+    It keeps two estimates for each node, and the observations behind them::
+
+        estimate    computed from                             changed immediately by
+        _others     _reports, and the gossiped loads          `reported`
+        _latencies  _answers, _waiting, and the overall mean  `answered`
+
+    "Report" has two senses in this file. ``_reports`` and :meth:`reported` concern the count in an *answer*.
+    :class:`ReportedLoads` has the loads from *gossip*, which only enter here as the argument ``crowded``.
+
+    Strategies see both estimates through the read-only views in ``_loads``, so a changed entry shows immediately. There
+    is no timer. Instead, :meth:`loads` ages the estimates when they are read:
+
+    * After ``_REFRESH_INTERVAL``, ``_refresh`` recomputes ``_others``, and raises the latencies of unanswered calls.
+    * After ``_FORGET_INTERVAL``, ``_refresh`` first calls ``_fade``, which recomputes all latencies from ``_answers``.
+    """
 
     def __init__(self) -> None:
         self._reports: dict[str, tuple[int, float]] = {}
         """By node id: the count of other clients' calls in its latest answer, and the time of that answer."""
         self._others: dict[str, int] = {}
-        """By node id: the estimated calls of other clients; idle nodes are missing.
-
-        Strategies see this and ``_latencies`` through ``_loads``, so a change of an entry shows immediately.
-        """
+        """By node id: the estimated calls of other clients; idle nodes are missing."""
         self._answers: dict[str, _Answers] = {}
+        """By node id: the response times of the measured calls."""
         self._waiting: dict[str, float] = {}
         """By node id: when the call that is being timed (the *measured* call) was sent, while it is unanswered."""
         self._latencies: dict[str, float] = {}

@@ -99,6 +99,7 @@ from .session import (
 from .shared_arguments import SentPart, SentParts
 
 _SAMPLE_INTERVAL = 0.05
+"""If measurements of calls begin less than this many seconds apart, calls are skipped; see ``_measure``."""
 _MAX_SKIPPED = 7
 """The most calls that go unmeasured between two measurements of a call's duration; see ``_measure``."""
 _MIN_SPLIT_CALLS = 8
@@ -130,7 +131,38 @@ class LargeCall(NamedTuple):
 
 
 class ClientSession(Session):
-    """Makes calls on one connection. On a two-way connection, each of the two nodes has such a session."""
+    """Makes calls on one connection. On a two-way connection, each of the two nodes has such a session.
+
+    A session is in one of five states. ``_closed`` and ``failure`` are attributes of :class:`Session`::
+
+        state     was_open  is_open  also          entered by
+        opening   False     False                  the constructor
+        open      True      True                   `set_open`, when the server's HELLO has arrived
+        dormant   True      False                  `dialling.py`, near the idle timeout; it may reopen the session
+        failing   either    False    failure set   `fail`, when the server violates the protocol; "closed" follows
+        closed    either    False    _closed set   the end of the connection, which calls `on_closed`
+
+    The event ``_opened`` wakes the callers when "opening" is over, so it is also set if the connection closes first.
+    ``is_draining`` is independent of the state.
+
+    ``_calls`` has the calls in flight. A call takes one of three routes::
+
+        call       carried by      sent by      answered in       cancelled with
+        small      a lane          `send_call`  `on_lane`         a CANCEL frame, by `send_cancel`
+        large      its own stream  `_request`   `_on_own_stream`  a reset of the stream, by `send_cancel`
+        streaming  its own stream  `open_call`  `_on_own_stream`  a reset of the stream, by `close_call`
+
+    ``waiter.lane`` is negative for a call with its own stream. A cancelled call on a lane stays in ``_calls``, without
+    a waiter, until the server has answered it. The other calls leave ``_calls`` as soon as they are cancelled.
+
+    Two optimizations keep state from one call to the next:
+
+    * *Measuring.* The load estimator gets the duration of one small call at a time, ``_measured``. ``_measure`` chooses
+      that call, and ``_end_measuring`` reports it.
+    * *Splitting a burst.* If ``on_lane`` wakes many callers together, it sets ``_flush_after`` to half their number.
+      When that many new calls are queued, ``send_call`` flushes them and resets ``_flush_after`` to 0. So the server
+      works on the first half while the callers are still making the second half.
+    """
 
     __slots__ = (  # for speed, as in `ServerSession`
         "_blocked",
@@ -213,7 +245,7 @@ class ClientSession(Session):
         self._skip_count = 0  # How many calls are skipped between two measurements.
         self._to_skip = 0  # How many are left to skip before the next measurement.
         self._flush_after = 0
-        """Flush early as soon as this many calls are queued; 0 for never. ``on_lane`` sets this, and says why."""
+        """Flush early as soon as this many calls are queued, to split a burst; 0 for never."""
 
     @property
     def calls_in_flight(self) -> int:
@@ -350,7 +382,7 @@ class ClientSession(Session):
         if queued is not None:  # Calls already wait on the current lane. Join them, to share their packets.
             waiter.lane = self._lane
             queued.append(frame)
-            # The first half of a burst of calls is complete; see `on_lane`. A *busy* pump is about to flush anyway.
+            # The first half of a burst of calls is complete. A *busy* pump is about to flush anyway.
             if len(queued) == self._flush_after and not pump.busy:
                 self._flush_after = 0
                 pump.flush()
@@ -364,12 +396,11 @@ class ClientSession(Session):
         if more_may_follow:
             self.write(lane, frame)
         elif self._link is None or not pump.send_at_once(self._link, lane, frame):
-            # `send_at_once` has sent nothing: other output is waiting, or the QUIC engine has no such fast path. So
-            # flush now in the usual way. `cork` marks the pump as busy, so that `write` does not wake the pump's
-            # flusher task, which would be slower. `finish` flushes.
-            pump.cork()
+            # The condition has tried to send the lone call directly. That fails if other output is waiting, or if the
+            # QUIC engine has no such fast path. So write the call in the usual way, and flush it now.
+            pump.cork()  # The pump now counts as busy, so `write` does not wake its flusher task, which is slower.
             self.write(lane, frame)
-            pump.finish()
+            pump.finish()  # This flushes.
 
     def _measure(self, waiter: PendingCall, estimator: LoadEstimator) -> None:
         """Begin to measure the duration of a call, unless it is skipped because calls are very frequent.
@@ -422,7 +453,13 @@ class ClientSession(Session):
     async def _call_with_parts(self, call: LargeCall, layout: Layout) -> bytes:
         """Make a call that refers to its repeating parts instead of containing them; failing that, send it whole.
 
-        ``layout`` says where the parts are in the request.
+        ``layout`` says where the parts are in the request. The steps are:
+
+        1. Choose the parts that are worth sharing. If there are none, go to step 4.
+        2. Upload the chosen parts that the server lacks.
+        3. Send the request with *holes* in place of those parts. If the server has dropped a part meanwhile, it answers
+           with ``MissingPart``. Then go back to step 2, for at most ``_MAX_UPLOADS`` rounds in total.
+        4. If no round has succeeded, send the whole request.
         """
         server = self.peer_hello
         size = len(call.body)
@@ -436,9 +473,6 @@ class ClientSession(Session):
             self._sent_parts = SentParts(self._pump, server, self._send_keep)
         parts = self._sent_parts
         with parts.using(layout) as chosen:
-            # Upload the parts, and then make the call. If the server has dropped a part meanwhile, upload it again.
-            # `chosen` has the parts that are worth sharing. If there are none, or if a part is still missing after the
-            # last try, the line after the loop sends the whole request.
             for _ in range(_MAX_UPLOADS if chosen else 0):
                 await self._upload(parts, chosen, even_draining=call.even_draining)
                 # A hole is the offset, the size and the upload number of a part that is left out of the request.
@@ -854,8 +888,8 @@ class ClientSession(Session):
             else:
                 waiter.fail(error)
             self._make_room()
-        if call_stream is not None and not call_stream.is_over:  # `is_over` says that this side has stopped sending.
-            # The call has its answer, so close this side's half of the stream.
+        if call_stream is not None and not call_stream.is_over:
+            # The call has its answer, and this side has not finished the stream yet. So close this side's half now.
             self.write_last(stream_id, b"")
 
     def on_stream_end(self, stream_id: int, stream: InboundStream) -> None:

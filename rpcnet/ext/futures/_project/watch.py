@@ -56,7 +56,18 @@ _MACHINERY = frozenset({"importlib", "importlib_metadata", "pkg_resources", "pkg
 
 
 class FileWatch:
-    """Records the accesses of one worker process. ``host`` describes the directories of its host."""
+    """Records the accesses of one worker process. ``host`` describes the directories of its host.
+
+    For each chunk:
+
+    1. :meth:`begin` gives ``room`` a budget of calls, if the host needs watching.
+    2. The wrappers call :meth:`note` while ``room`` is above 0. Each call uses up one. Too many new accesses in the
+       project set ``room`` to 0 early, which pauses watching for the rest of the chunk.
+    3. If a task raises, the worker calls :meth:`note_error`, and :meth:`note_repetition` if the task will run again.
+    4. :meth:`end` examines the files and returns the report.
+
+    ``_reported``, ``_written`` and ``_outside`` last for the life of the process. The other records last for one chunk.
+    """
 
     def __init__(self, host: layout.Layout) -> None:
         self._host = host
@@ -138,7 +149,15 @@ class FileWatch:
         """Classify the use of a path as the task has spelled it. Return None if it is of no interest.
 
         An ``Access`` has two paths: ``path`` is the file on this host, and ``name`` is the path that the task would
-        have used on the script's machine.
+        have used on the script's machine. The first matching row applies::
+
+            the path is                                      name                          area
+            in the tree, and mirrored                        without the tree's prefix     MIRROR
+            in the tree, but not mirrored                    without the tree's prefix     PROJECT
+            in the host's copy of the code                   without the copy's prefix     PROJECT
+            relative, and the worker started elsewhere       below the project directory   PROJECT
+            in a project directory that is not shared        the path itself               PROJECT
+            anywhere else                                    the path itself               OUTSIDE
         """
         is_relative = given[:1] != "/"
         host = self._host
@@ -147,7 +166,6 @@ class FileWatch:
             return None  # It is code, or a name such as "<string>".
         name = path = os.path.abspath(given)
         area = Area.PROJECT
-        # Find `name`. If no branch applies, the path is in a directory of the project, and is its own name.
         if host.tree and path.startswith(f"{host.tree}/"):  # The host's copy of the mirrored files.
             name = project.without_alias(path[len(host.tree) :])
             if project.mirrors(name):
