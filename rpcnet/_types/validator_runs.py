@@ -96,8 +96,7 @@ def isolated(validate: Callable[..., Any], data: Any) -> Callable[..., Any]:
     def validate_copy(run_data: Any, **options: Any) -> Any:
         is_first_run = next(runs) == 0
         if not is_first_run and saved_copies:
-            # The inner call replaces the objects by their saved copies. The outer call copies those, so that this run
-            # cannot modify the saved copies, which further runs need.
+            # The inner call replaces the objects by their saved copies, and the outer call makes the fresh copies.
             run_data = _cloned(_cloned(run_data, saved_copies), {})
         return validate(run_data, **options)
 
@@ -229,12 +228,12 @@ def differences(
     sent_parts = _with_keys_like(keys, sent) if type(sent) is dict else _parts(sent)
     # If the sent data has keys that no result has, a validator may have renamed them. It is then unknown whether a key
     # that the sent data lacks was really not sent.
-    is_complete = sent is ABSENT or (sent_parts is not None and sent_parts.keys() <= keys)
-    not_found = ABSENT if is_complete else _UNKNOWN
+    is_absence_certain = sent is ABSENT or (sent_parts is not None and sent_parts.keys() <= keys)
+    sent_if_missing = ABSENT if is_absence_certain else _UNKNOWN
     for key in keys:
         in_first = first_parts.get(key, ABSENT)
         in_second = second_parts.get(key, ABSENT)
-        in_sent = (sent_parts or {}).get(key, not_found)
+        in_sent = (sent_parts or {}).get(key, sent_if_missing)
         if in_first is not in_second:
             for difference in differences(in_first, in_second, in_sent, (*path, key), seen):
                 is_extra = is_pydantic_model(type(first)) and key not in type(first).model_fields

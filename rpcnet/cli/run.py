@@ -349,7 +349,7 @@ class _Supervisor:
         a file changes   watch_files      SIGTERM, at most once    starts the next child
         a signal comes   forward_signals  that signal, every time  returns the exit code, because `_is_over` is set
 
-    Both tasks set ``_is_stale``. So if a child ends while that event is not set, the child has ended on its own.
+    Both tasks set ``_end_requested``. So if a child ends while that event is not set, the child has ended on its own.
     """
 
     command: Sequence[str]
@@ -358,7 +358,7 @@ class _Supervisor:
     _process: trio.Process | None = None
     _is_over: bool = False
     """Whether a signal has arrived, so that the child is not started again."""
-    _is_stale: trio.Event = attrs.field(factory=trio.Event)
+    _end_requested: trio.Event = attrs.field(factory=trio.Event)
     """Set when the present child should end, because of a changed file or a signal. Each child gets a new event."""
     _changed_files: set[str] = attrs.field(factory=set)
     """The paths of the files that have changed since the present child was started."""
@@ -367,7 +367,7 @@ class _Supervisor:
         """Forward signals to the child."""
         async for number in signals:
             self._is_over = True
-            self._is_stale.set()
+            self._end_requested.set()
             self._send(number)
 
     async def watch_files(self, changes: AsyncGenerator[Iterable[tuple[object, str]], None]) -> None:
@@ -375,8 +375,8 @@ class _Supervisor:
         async with aclosing(changes):
             async for changed in changes:
                 self._changed_files.update(path for _, path in changed)
-                if not self._is_stale.is_set():
-                    self._is_stale.set()
+                if not self._end_requested.is_set():
+                    self._end_requested.set()
                     self._send(signal.SIGTERM)
 
     def _send(self, number: int) -> None:
@@ -425,18 +425,18 @@ class _Supervisor:
         try:
             while True:
                 self._remove_bytecode()
-                self._is_stale = trio.Event()
+                self._end_requested = trio.Event()
                 self._process = await self._start()
-                if sys.platform != "win32" and self._is_stale.is_set():
+                if sys.platform != "win32" and self._end_requested.is_set():
                     # A change or a signal arrived while the child was being started. `_process` was still the previous
                     # child then, so `_send` has missed the new child. On Windows, `_send` writes to `_pipe` instead,
                     # which already led to the new child.
                     self._send(signal.SIGTERM)
                 code = await self._process.wait()
-                if not self._is_stale.is_set():
+                if not self._end_requested.is_set():
                     # The child has ended on its own. Starting it again would fail in the same way, so wait for an edit.
                     typer.echo(f"ended with {code}; it restarts when a Python file changes", err=True)
-                    await self._is_stale.wait()
+                    await self._end_requested.wait()
                 if self._is_over:
                     return 128 - code if code < 0 else code  # A negative code is the signal that has killed the child.
         finally:

@@ -35,7 +35,7 @@ _LATENCY_HALF_LIFE = 60.0
 _PRIOR_ANSWERS = 10.0  # In the latency of one node, the mean of all nodes weighs as much as this many answers.
 _USUAL_KEPT = 0.999  # In the mean of all nodes, the weight that earlier answers keep with each new one.
 _CROWDED = 2.0  # A gossiped load only counts beyond this multiple of the average.
-_HALF = 0.5  # An estimate of at most half a call counts as idle.
+_MAX_IDLE_CALLS = 0.5  # An estimate of at most half a call counts as idle.
 _REPORT_LIFETIME = 30.0  # Seconds after which the count in an answer is dropped.
 _LEAST_SECONDS = 1e-6  # A response time of 0 would have no logarithm.
 _REFRESH_INTERVAL = 0.5
@@ -187,9 +187,9 @@ class LoadEstimator:
             if len(self._answers) > _MAX_NODES:
                 self._forget(next(iter(self._answers)))  # The node that has been known for the longest time.
         logarithm = math.log(max(seconds, _LEAST_SECONDS))
-        faded = 0.5 ** ((now - answers.at) / _LATENCY_HALF_LIFE)
-        answers.logarithms = answers.logarithms * faded + logarithm
-        answers.weight = answers.weight * faded + 1.0
+        kept_share = 0.5 ** ((now - answers.at) / _LATENCY_HALF_LIFE)
+        answers.logarithms = answers.logarithms * kept_share + logarithm
+        answers.weight = answers.weight * kept_share + 1.0
         answers.at = now
         self._logarithms = self._logarithms * _USUAL_KEPT + logarithm
         self._weight = self._weight * _USUAL_KEPT + 1.0
@@ -208,8 +208,9 @@ class LoadEstimator:
             crowded: returns :meth:`ReportedLoads.crowded` for a time; called only when the estimates are refreshed.
             now: Trio time.
         """
-        is_first = not self._loads.usual_latency and self._weight > 0.0  # The very first answer has arrived.
-        if is_first or now >= self._refreshed_at + _REFRESH_INTERVAL:
+        # The very first answer has arrived, but `_loads` has no usual latency yet.
+        lacks_first_answer = not self._loads.usual_latency and self._weight > 0.0
+        if lacks_first_answer or now >= self._refreshed_at + _REFRESH_INTERVAL:
             self._refresh(crowded(now), now)
         return self._loads
 
@@ -227,7 +228,7 @@ class LoadEstimator:
         for node_id, (count, at) in self._reports.items():
             weight = 0.5 ** ((now - at) / _HALF_LIFE)
             estimated[node_id] = count * weight + crowded.get(node_id, 0.0) * (1.0 - weight)
-        self._others = {node_id: round(count) for node_id, count in estimated.items() if count > _HALF}
+        self._others = {node_id: round(count) for node_id, count in estimated.items() if count > _MAX_IDLE_CALLS}
         # A node is at least as slow as its unanswered call shows.
         for node_id, since in self._waiting.items():
             self._latencies[node_id] = max(self._latencies.get(node_id, 0.0), now - since)
@@ -242,10 +243,10 @@ class LoadEstimator:
 
     def _latency(self, answers: _Answers, now: float) -> float:
         """Return the geometric mean of a node's response times, with the mean of all nodes mixed in."""
-        faded: float = 0.5 ** ((now - answers.at) / _LATENCY_HALF_LIFE)
+        kept_share: float = 0.5 ** ((now - answers.at) / _LATENCY_HALF_LIFE)
         usual = self._logarithms / self._weight
-        logarithms = answers.logarithms * faded + _PRIOR_ANSWERS * usual
-        return math.exp(logarithms / (answers.weight * faded + _PRIOR_ANSWERS))
+        logarithms = answers.logarithms * kept_share + _PRIOR_ANSWERS * usual
+        return math.exp(logarithms / (answers.weight * kept_share + _PRIOR_ANSWERS))
 
     def _forget(self, node_id: str) -> None:
         del self._answers[node_id]

@@ -43,7 +43,7 @@ from .announcer import Announcer, begun_files, removed_inputs
 
 _CALLS_PER_CHUNK = 4096
 """After this many calls of the wrapped functions, watching pauses for the rest of the chunk."""
-_USES_PER_CHUNK = 32
+_ACCESSES_PER_CHUNK = 32
 """It also pauses after this many new accesses in the project."""
 _MAX_REPORTED = 1024
 """About how many accesses outside the mirror a process reports in its life."""
@@ -77,7 +77,7 @@ class FileWatch:
         self._marker = Marker(host.running, host.tree) if host.running else None
         """With a mirror: marks running chunks in a file, which tells the mirror when files may be incomplete."""
         self.announcer = None if self._marker is None else Announcer(self._marker, self._project, host.tree)
-        self._has_raised = False
+        self._may_have_cut_files = False
         """Whether the current chunk has ended with an error that may have cut a write short."""
         # `aliases` are symbolic links to the project's directories, and `host.shared` has the directories that this
         # host sees under the same path as the script, as on a shared disk.
@@ -86,7 +86,8 @@ class FileWatch:
         """The directories of the project that this host does not share with the script."""
         self._ignored = (*roots, sys.prefix, sys.base_prefix)
         """Paths below these directories are never reported as being outside the project."""
-        self._is_at_home = self._project.directory in host.shared and os.path.samefile(".", self._project.directory)
+        project_directory = self._project.directory
+        self._starts_in_project = project_directory in host.shared and os.path.samefile(".", project_directory)
         """Whether the working directory is the script's own project directory."""
         self._calls: set[tuple[object, Use]] = set()
         """The paths and uses that the current chunk has passed to the wrapped functions."""
@@ -107,14 +108,14 @@ class FileWatch:
         # A host runs a temporary copy of the code. `host.homes` pairs that copy with the directories that also have the
         # data files, on a shared disk or in the mirror. Without such directories, `__file__` points into the copy, so
         # a task that looks for data beside its `__file__` may miss that data.
-        self.is_needed = bool(self._foreign_roots) or not self._is_at_home or not host.homes
+        self.is_needed = bool(self._foreign_roots) or not self._starts_in_project or not host.homes
         """Whether a path may mean another file on this host than on the script's machine."""
 
     def begin(self) -> None:
         """Begin a chunk. If the chunk never ends, its marker tells the mirror that files may be half written."""
         if self._marker is not None:
             self._marker.begin()
-        self._has_raised = False
+        self._may_have_cut_files = False
         self._uses = 0
         if self.is_needed:
             self.room = _CALLS_PER_CHUNK
@@ -139,7 +140,7 @@ class FileWatch:
         if access.area is not Area.OUTSIDE:
             self._accesses.append(access)
             self._uses += 1
-            if self._uses >= _USES_PER_CHUNK:
+            if self._uses >= _ACCESSES_PER_CHUNK:
                 self.room = 0
         elif len(known := self._outside[access.use]) < _MAX_OUTSIDE:
             known.add(access.name)
@@ -149,7 +150,7 @@ class FileWatch:
         """Classify the use of a path as the task has spelled it. Return None if it is of no interest.
 
         An ``Access`` has two paths: ``path`` is the file on this host, and ``name`` is the path that the task would
-        have used on the script's machine. The first matching row applies::
+        have used on the script's machine. For a path of interest, the first matching row applies::
 
             the path is                                      name                          area
             in the tree, and mirrored                        without the tree's prefix     MIRROR
@@ -174,10 +175,10 @@ class FileWatch:
                 return Access(use, name, path, Area.MIRROR) if use is Use.APPEND else None
         elif path.startswith(f"{host.copy}/"):  # The host's copy of the program's code.
             name = path[len(host.copy) :]
-        elif is_relative and not self._is_at_home and os.getcwd() == self._directory:
+        elif is_relative and not self._starts_in_project and os.getcwd() == self._directory:
             # In the script, a relative path would start in the project's directory.
             name = os.path.normpath(f"{project.directory}/{given}")
-        elif not self._is_of_project(path):
+        elif not self._is_in_unshared_project(path):
             # The path means the same on both machines, and is outside the project.
             if _SYSTEM.search(path) or is_within(path, self._ignored):
                 return None
@@ -185,7 +186,7 @@ class FileWatch:
         # Outside the mirror, an append counts as an ordinary write.
         return Access(Use.WRITE if use is Use.APPEND else use, project.without_alias(name), path, area)
 
-    def _is_of_project(self, path: str) -> bool:
+    def _is_in_unshared_project(self, path: str) -> bool:
         """Return whether a path is in a directory of the project that this host does not share.
 
         Virtual environments do not count. Nor do hidden directories: the project may be the home directory, where
@@ -197,7 +198,7 @@ class FileWatch:
     def note_error(self, error: BaseException) -> None:
         """Find the file whose absence has ended the chunk. Some libraries only name it in their message."""
         self.room = 0
-        self._has_raised = self._marker is not None and self._marker.may_have_cut_files(error)
+        self._may_have_cut_files = self._marker is not None and self._marker.may_have_cut_files(error)
         if isinstance(error, FileNotFoundError):
             with suppress(Exception):
                 # Without a `filename`, take the longest path that the chunk has used and that the message mentions.
@@ -225,9 +226,9 @@ class FileWatch:
         # A host that works on the script's own files reports the mirrored files that the chunk has written.
         outputs = {} if self.announcer is None else self.announcer.take_outputs()
         if self._marker is not None:
-            self._marker.end(has_raised=self._has_raised)
-        elif not (accesses or missing):  # With a mirror, there is a report even if nothing was recorded.
-            return None
+            self._marker.end(has_raised=self._may_have_cut_files)
+        elif not (accesses or missing):
+            return None  # Nothing was recorded. With a mirror, there is a report even then.
         # `texts.untranslated` has at most one item: a path in a string that the task could not use on this host.
         return FileReport(self._host.host, self._examined(accesses), missing, outputs, *texts.untranslated)
 
@@ -243,8 +244,9 @@ class FileWatch:
         chosen = [self._directory] if self._host.has_chosen_directory and not self._host.tree else []
 
         def is_intended(access: Access) -> bool:
-            # A task may write to a working directory that the user has chosen, and read what this worker has written.
-            return is_within(access.path, chosen) if access.use is Use.WRITE else access.path in self._written
+            if access.use is Use.WRITE:
+                return is_within(access.path, chosen)  # The user has chosen this working directory for the output.
+            return access.path in self._written  # The task reads what this worker has written.
 
         return mirrored + [access._replace(found=_found(access)) for access in others if not is_intended(access)]
 
