@@ -263,6 +263,18 @@ class Unauthenticated(StatusError):
     status = Status.UNAUTHENTICATED
 
 
+# --- errors that a service declares
+#
+# A subclass of `ApplicationError` has one of two styles, and `__init_subclass__` makes both into attrs classes:
+#
+#                       declared fields only             a *custom* `__init__`, like an ordinary exception
+#     example           `tray: int`                      `def __init__(self, tray): self.tray = tray; ...`
+#     fields            the annotations                  the annotations, and the parameters that `__init__` stores
+#     initialized by    `__attrs_init__`, from attrs     the custom `__init__`, and `_init_from_subclass` via `super()`
+#     `message`         the repr, stored at creation     computed by `_Message` when it is read
+#
+# In both styles, a field that is called `message` is the message.
+
 _RESERVED = frozenset({"args", "status", "call_id", "never_ran", "hops", "remote_traceback", "wire_fields"})
 """The attributes of ``StatusError`` that a field must not hide. A field may be called ``message``, though."""
 _TEXT = "_text"
@@ -278,11 +290,10 @@ _Plain = _Single | list[_Single] | dict[str, _Single]
 
 
 class _Message:
-    """A descriptor for the ``message`` of an :class:`ApplicationError` that has not stored one.
+    """Computes the ``message`` of an :class:`ApplicationError` with a custom ``__init__``.
 
-    The message is the text that a subclass's own ``__init__`` has passed to ``super().__init__``, or else the repr.
-    The descriptor has no ``__set__``, so a ``message`` in the error's ``__dict__`` takes precedence. An error has one
-    there if ``message`` is a field, or if its class has no custom ``__init__``.
+    The message is the text that the custom ``__init__`` has passed to ``super().__init__``, or else the repr. This
+    descriptor has no ``__set__``, so Python skips it for an error that has stored a ``message`` in its ``__dict__``.
     """
 
     def __get__(self, error: Any, kind: type) -> Any:
@@ -320,12 +331,10 @@ class ApplicationError(StatusError):
         message = _Message()
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        # A subclass usually only declares fields, and attrs writes `__attrs_init__` for them. But it may also have a
-        # *custom* `__init__`, like an ordinary exception, which then calls this method through `super()`.
         if type(self) is ApplicationError:
             raise TypeError("ApplicationError is a base class: declare a subclass")
         has_custom_init = type(self).__init__ is not ApplicationError.__init__
-        if has_custom_init:
+        if has_custom_init:  # The custom `__init__` has called this method through `super()`.
             self._init_from_subclass(args, kwargs)
             return
         self.__attrs_init__(*args, **kwargs)  # type: ignore[attr-defined]
@@ -333,10 +342,16 @@ class ApplicationError(StatusError):
         super().__init__(self.__dict__["message"] if "message" in self.__dict__ else repr(self))
 
     def _init_from_subclass(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Handle ``super().__init__(...)`` in a custom ``__init__``, which passes either the fields or a message.
+        """Handle ``super().__init__(...)`` in a custom ``__init__``, which passes the fields, a message or nothing.
 
-        For example, a class with the field ``tray`` may call ``super().__init__(tray)``. Or it may set ``self.tray``
-        itself, and call ``super().__init__(f"tray {tray} is empty")``. So the arguments are first tried as fields.
+        For a class with the field ``tray``::
+
+            super().__init__(tray)                        the arguments are the fields
+            super().__init__(f"tray {tray} is empty")     the argument is a message; the subclass sets `self.tray`
+            super().__init__()                            the subclass sets `self.tray`
+
+        A message looks like the value of a ``str`` field. So the arguments are always tried as fields, and a leading
+        string is always kept as a possible message. ``_Message`` ignores that string if a field has it as its value.
 
         ``StatusError.__init__`` is not called here: ``_Message`` provides the message, and ``args`` keeps the arguments
         with which the error was created.
@@ -346,13 +361,14 @@ class ApplicationError(StatusError):
         try:
             self.__attrs_init__(*args, **kwargs)  # type: ignore[attr-defined]
         except Exception:
-            # The arguments are not the fields. That is fine if there are no arguments, or if they are a message.
-            if kwargs or (args and text is None):
+            # The arguments do not fit the fields. That is only an error if they cannot be a message either.
+            were_meant_as_fields = kwargs or (args and text is None)
+            if were_meant_as_fields:
                 raise
         # A message may have been mistaken for the first field above. So the attributes that the custom __init__ has
         # already set take precedence.
         self.__dict__.update(set_by_subclass)
-        # Fields that are still missing get their default, unless that is a factory, or `NOTHING` for no default.
+        # A field that is still missing gets its default, if that is a plain value. `NOTHING` stands for no default.
         for field in _fields(type(self)):
             if field.name not in self.__dict__ and not isinstance(field.default, (attrs.Factory, type(attrs.NOTHING))):  # type: ignore[arg-type]
                 self.__dict__[field.name] = field.default
@@ -451,6 +467,8 @@ def _restore(cls: type[ApplicationError], args: tuple[object, ...], state: Mappi
     return error
 
 
+# --- from a status number to its class
+
 _BY_STATUS: dict[int, type[StatusError]] = {
     kind.status: kind
     for kind in (
@@ -489,6 +507,9 @@ def error_for_status(
         kind = Unknown
         message = f"status {status}: {message}"
     return kind(message, call_id=call_id, never_ran=never_ran, hops=hops, remote_traceback=remote_traceback)
+
+
+# --- errors that are not the status of a call
 
 
 class ConfigError(RpcNetError, ValueError):

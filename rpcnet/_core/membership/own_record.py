@@ -2,8 +2,12 @@
 
 Other nodes gossip about this node, and may be wrong: they may suspect it, or remember an earlier process of the same
 name. The node *refutes* such news by *outbidding* it: it publishes its record with a higher number than the news has.
-A record has four such numbers (``members.py``): the boot id counts starts of the process, the incarnation refutations,
-the meta version changes of tags and services, and the epoch reports of *vitals*, such as stalls of the event loop.
+A record has four such numbers (``members.py``)::
+
+    boot id         rises with each start of the process, and when one of the other numbers is exhausted
+    incarnation     rises with each refutation
+    meta version    rises with each change of tags or services
+    epoch           rises with each report of the *vitals*, such as stalls of the event loop
 
 A change is published in one of two ways. *News* starts rounds of gossip. A *refresh* is a short report of the vitals,
 which causes no datagram: it is only piggybacked on the failure detector's pings and their answers.
@@ -13,8 +17,8 @@ The rules of this file:
 * Only a node itself raises its four numbers. It outbids news about itself that differs from its own record: suspect,
   failed, or a higher number.
 * If a new incarnation cannot outbid the news (the news has a higher boot id, or no incarnation is left), the node
-  raises its boot id. It does so at most once a second, so that two processes with one name do not cause a storm. Such
-  news is not refuted if it arrives sooner.
+  raises its boot id. It does so at most once a second, so that two processes with one name do not cause a storm. Within
+  that second, further news that needs a new boot id is not refuted.
 * Every change is news, except for network coordinates and for most stalls: gossip about the stalls of all nodes would
   keep an overloaded machine busy.
 * Regular refreshes report that the node is still alive. One in 32 is sent as news instead, so that every node can
@@ -88,11 +92,11 @@ class Claims:
 
     def may_ask(self, address: str, now: float) -> bool:
         """Return whether to send a claim to an address; if so, count it."""
-        return _may(self._asked, address, now)
+        return _count_if_allowed(self._asked, address, now)
 
     def may_report(self, address: str, now: float) -> bool:
         """Return whether to report a conflict with an address; if so, count it."""
-        return _may(self._reported, address, now)
+        return _count_if_allowed(self._reported, address, now)
 
     def is_lost_to(self, claim: Claim, address: str) -> bool:
         """Return whether the sender of a claim keeps the name it shares with this node at ``address``."""
@@ -100,7 +104,7 @@ class Claims:
         return (claim.started, claim.address) < (self.started, address)
 
 
-def _may(table: BoundedDict[str, tuple[int, float]], address: str, now: float) -> bool:
+def _count_if_allowed(table: BoundedDict[str, tuple[int, float]], address: str, now: float) -> bool:
     """Return whether the rate limit allows one more message about an address; if so, count it.
 
     ``table`` has, for each address, the number of messages so far and the time of the last one.
@@ -115,7 +119,7 @@ _REBOOT_INTERVAL = 1.0
 """The least seconds between two times that the node raises its boot id to outbid news."""
 _JITTER = 0.2
 """The share by which the pause between two refreshes is randomly longer or shorter."""
-_REFRESHES_PER_UPDATE = 32
+_REFRESHES_PER_NEWS = 32
 """On average, one in this many refreshes is sent as news."""
 
 
@@ -155,15 +159,15 @@ class OwnRecord:
         self._config = config
         self._rng = rng
         self._claims = Claims(started)
-        self._may_reboot_at = now
-        """The earliest time of the next *reboot*: raising the boot id to outbid news, without restarting anything."""
+        self._may_raise_boot_id_at = now
+        """The earliest time at which the node may raise its boot id again to outbid news."""
         self.has_lost_name = False
         """Whether another node keeps this node's name; this node then sends nothing more."""
         self._set(self._with_digest(roster.local), now)
         self._started_at = now
-        self._first_part = rng.random()
+        self._first_refresh_share = rng.random()
         """The part of the refresh interval after which the first refresh is due; 0 once it has been sent."""
-        self.refresh_at = now + self._first_part * self.refresh_interval
+        self.refresh_at = now + self._first_refresh_share * self.refresh_interval
         """When the next refresh is due; the first time is random, so that nodes started together get out of step."""
 
     @property
@@ -207,21 +211,27 @@ class OwnRecord:
         )
 
     def _set_vitals(self, vitals: Vitals, now: float) -> list[Effect]:
-        """Store new vitals, and publish them as news, as a refresh, or not yet, depending on how urgent they are."""
+        """Store new vitals, and publish them as soon as the change requires.
+
+        * Coordinates go out with the next answer or refresh.
+        * A *minor* change is a new stall class that other nodes need not learn soon (:meth:`_is_minor`). It is queued
+          as a refresh, or waits for the next regular refresh.
+        * Any other change is news.
+        """
         old = self._roster.local
-        if attrs.evolve(old.vitals, coordinates=vitals.coordinates) == vitals:
-            # The vitals are equal apart from the coordinates, which go out with the next answer or refresh.
+        is_same_but_for_coordinates = attrs.evolve(old.vitals, coordinates=vitals.coordinates) == vitals
+        if is_same_but_for_coordinates:
             self._roster.set_local(attrs.evolve(old, vitals=vitals))
             return []
         local = _with_new_epoch(attrs.evolve(old, vitals=vitals))
         # The boot id changes if the epochs are exhausted. A refresh cannot carry a new boot id, so that is always news.
         if local.boot_id == old.boot_id and self._is_minor(old.vitals, vitals):
             self._roster.set_local(local)
-            # A node with stalls of ``DEGRADED_STALL`` or more is *degraded*: callers avoid it. In a large cluster, a
-            # shorter stall waits for the next regular refresh. One pause of a shared machine would otherwise fill the
-            # probes of all nodes for minutes. Such a pause causes one report per member, so "large" means more members
-            # than ``MUCH_NEWS``, the number of updates that counts as a long queue.
-            if self._roster.n_present <= MUCH_NEWS or max(old.vitals.stall, vitals.stall) >= DEGRADED_STALL:
+            # One pause of a shared machine causes a report from each member. With more members than `MUCH_NEWS`, the
+            # length of a long queue, these reports would fill the probes of all nodes for minutes. So a large cluster
+            # only gets an extra refresh if this node is or was *degraded*, which means that callers avoid it.
+            is_small_cluster = self._roster.n_present <= MUCH_NEWS
+            if is_small_cluster or max(old.vitals.stall, vitals.stall) >= DEGRADED_STALL:
                 self._refreshes.put(local.id, encode_refresh(local), now)
         else:
             self._set(local, now)
@@ -233,8 +243,8 @@ class OwnRecord:
         Other nodes must learn it soon if the stall has grown and is at least ``DEGRADED_STALL``, because callers then
         avoid this node. Even that can wait while much other news is queued.
         """
-        # The comparison with `max` holds if the stall has shrunk, or is still below ``DEGRADED_STALL``.
-        can_wait = new.stall < max(old.stall, DEGRADED_STALL) or len(self._queue) > MUCH_NEWS
+        has_shrunk_or_is_short = new.stall < max(old.stall, DEGRADED_STALL)
+        can_wait = has_shrunk_or_is_short or len(self._queue) > MUCH_NEWS
         return can_wait and attrs.evolve(new, stall=old.stall, coordinates=old.coordinates) == old
 
     def leave(self, now: float) -> Effect:
@@ -243,24 +253,23 @@ class OwnRecord:
 
     def on_timer(self, now: float) -> None:
         """Send the refresh that is due; the first one is postponed if the cluster has grown."""
-        # The first refresh is due after a random part of the interval. The interval grows as the node learns of more
-        # members, so compute that time again: it may now be in the future. For all later refreshes, `_first_part` is 0,
-        # so the result is the node's start, and the refresh happens now.
-        self.refresh_at = self._started_at + self._first_part * self.refresh_interval
+        # The interval grows as the node learns of more members, so the time of the first refresh is computed again.
+        # Once that refresh has been sent, the result is the node's start, which never postpones a later refresh.
+        self.refresh_at = self._started_at + self._first_refresh_share * self.refresh_interval
         if now >= self.refresh_at:
-            self.refresh(now)
+            self.refresh(now)  # This also sets `refresh_at` to the time of the next refresh.
 
     def refresh(self, now: float) -> None:
         """Publish that this node is alive, with its vitals."""
         self.refresh_at = now + self._refresh_pause()
-        self._first_part = 0.0
+        self._first_refresh_share = 0.0
         old = self._roster.local
         if old.state is not NodeState.ALIVE:
             return
         local = _with_new_epoch(old)
         self._roster.set_local(local)
         # Send some refreshes as news. A new boot id, which follows the last epoch, can only be sent as news.
-        if self._rng.random() * _REFRESHES_PER_UPDATE < 1 or local.boot_id != old.boot_id:
+        if self._rng.random() * _REFRESHES_PER_NEWS < 1 or local.boot_id != old.boot_id:
             self.publish(now)
         else:
             self._refreshes.put(local.id, encode_refresh(local), now)
@@ -287,8 +296,8 @@ class OwnRecord:
         # The news would win. Raise the incarnation if that is enough, and otherwise the boot id.
         if claimed.boot_id == local.boot_id and claimed.incarnation < MAX_INCARNATION:
             self._set(attrs.evolve(local, incarnation=claimed.incarnation + 1), now)
-        elif claimed.boot_id < MAX_BOOT_ID and now >= self._may_reboot_at:
-            self._may_reboot_at = now + _REBOOT_INTERVAL
+        elif claimed.boot_id < MAX_BOOT_ID and now >= self._may_raise_boot_id_at:
+            self._may_raise_boot_id_at = now + _REBOOT_INTERVAL
             self._set(attrs.evolve(local, boot_id=claimed.boot_id + 1, incarnation=0), now)
 
     def receive(self, record: MemberRecord, now: float) -> list[Effect]:
@@ -322,9 +331,9 @@ class OwnRecord:
 
         # This node keeps the name, so its record must win against the record of the other node.
         self.refute(claim.status, now)
-        if claim.status.boot_id == self._roster.local.boot_id and now >= self._may_reboot_at:
+        if claim.status.boot_id == self._roster.local.boot_id and now >= self._may_raise_boot_id_at:
             # Even after `refute`, both records have the same id and boot id, so other nodes could not tell them apart.
-            self._may_reboot_at = now + _REBOOT_INTERVAL
+            self._may_raise_boot_id_at = now + _REBOOT_INTERVAL
             self._set(_with_new_boot(self._roster.local), now)
         effects: list[Effect] = []
         if self._claims.may_report(claim.address, now):
@@ -341,6 +350,7 @@ class OwnRecord:
     # --- helpers
 
     def _set(self, record: MemberRecord, now: float) -> None:
+        """Store this node's record, and queue it as news. ``roster.set_local`` alone publishes nothing."""
         self._roster.set_local(record)
         self.publish(now)
 

@@ -99,7 +99,15 @@ class Backend:
 
 
 class Exchange:
-    """One request and its response."""
+    """One request and its response.
+
+    A disconnect or a shutdown *interrupts* an exchange in these steps:
+
+    1. While :meth:`call` runs, ``_task`` is its task.
+    2. :meth:`interrupt` cancels that task, and sets ``_is_interrupted`` and ``_reason``. It also clears ``_task``, so
+       a second interruption does nothing. After a disconnect, ``has_disconnected`` is set, and ``_reason`` is None.
+    3. :meth:`call` catches the cancellation, and undoes it. It raises ``_reason``, or returns if the client has gone.
+    """
 
     method_name = OTHER
     """The full name of the method, for the statistics. It is ``OTHER`` until the method is known to exist."""
@@ -111,7 +119,7 @@ class Exchange:
     _reason: HttpError | None = None
     """The error with which an interrupted request is answered."""
     _allowed = math.inf
-    """The seconds that the client allows."""
+    """The client's own time limit in seconds; infinite if the client has named no deadline."""
     _has_streams = False
     """Whether the method that is being tried takes or returns a stream."""
     _awaited: str | None = None
@@ -138,7 +146,7 @@ class Exchange:
         self._allowed = self.request.timeout()
         task: asyncio.Task[Any] = asyncio.current_task()  # type: ignore[assignment]
         self._task = task
-        cancelling = task.cancelling()  # How many cancellations were already pending.
+        earlier_cancellations = task.cancelling()
         backend = self._backend
         self.request.on_disconnect = self._on_disconnect
         backend.unwatched.add(self)
@@ -150,7 +158,8 @@ class Exchange:
                 await self._try_versions(service, name, metadata)
         except asyncio.CancelledError:
             # `interrupt` cancels the task exactly once. Any other cancellation comes from outside, and must propagate.
-            if not self._is_interrupted or task.cancelling() > cancelling + 1:
+            is_from_outside = not self._is_interrupted or task.cancelling() > earlier_cancellations + 1
+            if is_from_outside:
                 raise
             if self._reason is not None:  # Without a reason, the client has gone, and there is nobody to answer.
                 raise self._reason from None
@@ -203,7 +212,10 @@ class Exchange:
                 await self._try_versions(service, name, metadata)
             except (rpcnet.NoWorkers, rpcnet.Unavailable) as error:
                 seconds = self.started_at + waiting.seconds - time.monotonic()
-                if seconds <= 0 or not (isinstance(error, rpcnet.NoWorkers) or self._may_repeat(error)):
+                if seconds <= 0:  # The request may not wait any longer.
+                    raise
+                is_safe_to_repeat = isinstance(error, rpcnet.NoWorkers) or self._may_repeat(error)
+                if not is_safe_to_repeat:
                     raise
             else:
                 return
@@ -220,26 +232,30 @@ class Exchange:
         return error.never_ran and self._is_untouched
 
     async def _try_versions(self, service: str, name: str, metadata: Mapping[str, str]) -> None:
-        """Try the known versions. If none takes the request, wait for new descriptions, and try their versions."""
+        """Try each version of the method once, in two passes, until a version takes the request.
+
+        1. The versions that the catalog already knows. This pass only waits if the catalog knows no version.
+        2. With ``complete``: the further versions that appear after waiting for new workers and renewed descriptions.
+        """
         catalog = self._backend.require_catalog()
         errors: dict[Method, Exception] = {}  # The versions that were tried, and why each has not taken the request.
         try:
-            # The first pass uses what the catalog knows, and only waits if it knows no version. The second pass, with
-            # `complete`, always waits for new workers and renewed descriptions.
             for complete in (False, True):
                 versions = [] if complete else catalog.known_versions(service, name)
                 if not versions:
                     async with asyncio.timeout(self._remaining()):
                         versions = await catalog.versions(service, name, complete=complete)
                 for method in versions:
-                    if method not in errors:
-                        self.method_name = f"{service}.{name}"
-                        self._has_streams = method.shape is not _UNARY
-                        # Unlike asyncio's own timeout, rpcnet's also sends the deadline to the node with the call.
-                        async with rpcnet.ext.asyncio.timeout(self._remaining()):
-                            await self._try(method, metadata, errors)
-                        if method not in errors:  # The request has been answered.
-                            return
+                    if method in errors:  # This version has been tried already.
+                        continue
+                    self.method_name = f"{service}.{name}"
+                    self._has_streams = method.shape is not _UNARY
+                    # Unlike asyncio's own timeout, rpcnet's also sends the deadline to the node with the call.
+                    async with rpcnet.ext.asyncio.timeout(self._remaining()):
+                        await self._try(method, metadata, errors)
+                    is_answered = method not in errors  # Otherwise `_try` has added the reason to `errors`.
+                    if is_answered:
+                        return
             # Prefer to raise `NoWorkers`, because a version without workers might have accepted the arguments. Without
             # such an error, all keys are False, so `max` returns the error of the first version that was tried.
             raise max(errors.values(), key=lambda error: isinstance(error, rpcnet.NoWorkers), default=not_found())
@@ -298,8 +314,8 @@ class Exchange:
     async def _passes_as_probe(self, shedder: Shedder, begun: float) -> bool:
         """Let a refused request wait here if the shedder picks it as a *probe*, to learn how patient its client is.
 
-        Return True if the request was a probe, and still has time for its call. That needs more than half as much time
-        as the probe has waited. If the client leaves meanwhile, the disconnect cancels this method.
+        Return True if the request was a probe, and may now make its call. For example, a probe that has waited for 4 s
+        may do so if more than 2 s of its time are left. If the client leaves, the disconnect cancels this method.
         """
         # `start_probe` returns how long the probe should wait, or 0 if no probe is due.
         seconds = min(shedder.start_probe(begun), self._remaining() - _CLOCK_TOLERANCE)
