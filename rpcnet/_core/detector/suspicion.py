@@ -64,7 +64,25 @@ _STALLS_TO_REFUTE = 20  # Gossip takes many iterations of late event loops, so a
 
 @attrs.define(eq=False)
 class OpenSuspicion:
-    """What this node knows about one suspect."""
+    """What this node knows about one suspect.
+
+    A suspicion goes through these steps, unless a refutation ends it. ``detector.py`` acts at each look:
+
+    1. At ``started_at``, the clock starts. Further evidence brings ``verdict_at`` closer.
+    2. Shortly before ``verdict_at``, the first look sets ``is_rechecked``, and an accuser probes the suspect again.
+    3. At ``verdict_at``, the second look gives the verdict, if this node has just failed to reach the suspect
+       (``missed_at``). A node that is cut off gives no verdict here.
+    4. Otherwise, a node that is not an accuser waits once for the accusers' verdict (``waits_until``). After that, and
+       on an accuser immediately, there is a look and a probe in each period, until the verdict can be given.
+
+    These events delay the steps::
+
+        a look comes late              `is_postponed`: that look is put off once, so that the socket is read first
+        this node stalls briefly       `pause` moves `started_at` forward, but `verdict_at` stops at `latest_at`
+        this node stalls for long      `restart` goes back to step 1
+        this node is more overloaded   `slowness` rises, which moves `verdict_at`; step 2 is repeated
+        the suspect is heard           `is_heard` lifts `latest_at`; if that moves `verdict_at`, step 2 is repeated
+    """
 
     boot_id: int
     incarnation: int
@@ -101,22 +119,13 @@ class OpenSuspicion:
     refusers: dict[str, None] | None = None
     """The accusers that have met a refusal; None if there is none."""
     is_postponed: bool = False
-    """Whether the latest look was put off, because this node was late and a refutation may be waiting in its socket.
-
-    ``detector.py`` sets this flag, and clears it at the next look. So a look is never put off twice in a row.
-    """
+    """Whether the latest look was put off, because this node was late and a refutation may be waiting in its socket."""
     is_rechecked: bool = False
-    """Whether the time for the last probe before the verdict has come, so that the next look is for the verdict.
-
-    ``detector.py`` sets this flag. It is cleared here when the suspect gets more time, so that the probe is repeated.
-    """
+    """Whether step 2 is done, with or without a probe, so that the next look is for the verdict."""
     waits_until: float = -math.inf
-    """Until when this node, if it is not an accuser, waits for the accusers' verdict. ``detector.py`` sets this."""
+    """Until when this node waits for the accusers' verdict in step 4; minus infinity if it has not begun to wait."""
     missed_at: float = -math.inf
-    """When this node last failed to reach the suspect itself, unless it has heard it since.
-
-    Only ``detector.py`` sets and reads this.
-    """
+    """When this node last failed to reach the suspect itself; minus infinity if never, or if it has answered since."""
 
     def accuse(self, accuser: str, phi: float, *, refused: bool = False) -> None:
         """Add an accuser's evidence; ``refused`` says that the accuser has found the port closed."""
@@ -305,9 +314,9 @@ class SuspicionTable:
                 suspicion.restart(now)
             else:
                 suspicion.pause(lag, longest_stall(node_id), now)
-            # Normally the verdict waits until `judge_from`, so that the socket is read first. But a node that keeps
-            # stalling would then never give a verdict. So it does not wait again if the limit had already passed when
-            # the previous stall ended (`stalled_at`): the socket has been read between that stall and this stall.
+            # The next look waits until `judge_from`, so that the socket is read first. But a node that keeps stalling
+            # must give its verdict eventually. If `latest_at` had passed by the end of the previous stall, the socket
+            # has been read since then, between the two stalls, and the look need not wait again.
             has_read_since_limit = suspicion.latest_at <= suspicion.stalled_at
             suspicion.stalled_at = now
             self._timers.set(node_id, max(self._due(suspicion), now if has_read_since_limit else judge_from))

@@ -1,14 +1,18 @@
 """A host's copy of the mirrored files: stores what the script sends, and cleans up before and after a run.
 
 A *host* runs tasks for the user's *script*, on copies of the script's files. The copies are in the directory ``tree``,
-each under its *name*, the path that it has on the script's machine. The script's code is unpacked into the same tree.
-A file's *stamp* is a summary of its ``stat``, and its *digest* is a hash of its content. Its *record* (``index.py``)
-describes the last version that the host has exchanged with the script. ``Record`` takes the digest, the stamp of the
-script's file, the stamp of the host's copy, and the permissions. ``Old(stamp)`` is the version that a change replaces.
+and the script's code is unpacked into the same tree. These terms describe a file::
+
+    name          its absolute path on the script's machine; the host's copy is at `prefix + name`
+    stamp         a summary of its `stat`; the script's file and the host's copy each have their own
+    digest        a hash of its content
+    record        the last version that the host has exchanged with the script (`index.py`):
+                  `Record(digest, the script's stamp, the host's stamp, permissions)`
+    Old(stamp)    tells the tree which version a change replaces
 
 When the script sends a new ``in.csv``, :meth:`Replica.store` checks that the present copy still equals its record,
 writes the new file, and updates the record. If a task has changed the copy, the request fails with ``HELD``, and the
-script must first fetch that change. A request is *early* if tasks may be running.
+script must first fetch that change. A request is *early* (``is_early``) if tasks may be running.
 
 The rules of this file:
 
@@ -90,9 +94,10 @@ class Replica:
         return failed
 
     def _disown(self, name: str) -> None:
-        """Note that the script has changed a name, which gives the name and its directory new times.
+        """Stop treating a name and its directory as outputs of tasks, because the script has just changed the name.
 
-        If they stayed in ``outputs``, :meth:`_is_of_running_task` would take these times for the work of a task.
+        That change gives both new times. An output with a recent time would count as the work of a running task, and
+        could not be replaced (:meth:`_is_of_running_task`).
         """
         self.outputs.discard(name)
         self.outputs.discard(name.rpartition("/")[0])
@@ -145,7 +150,12 @@ class Replica:
     def _store_file(self, tree: Tree, entry: Entry, arrival: Arrival | None, *, is_early: bool) -> Record:
         """Store a link or a file, and return its new record.
 
-        ``arrival`` delivers the content of a file. It is None for a link, and for a file whose content is unchanged.
+        There are three cases, in the order of the code::
+
+            the entry                   entry.mode    arrival                 what happens
+            a file, same content        set           None                    the copy gets the new time and mode
+            a link                      set           None                    the link is written
+            a file, new content         None          content and its mode    the file is written
         """
         name, script_stamp, mode = entry
         present = self._replaceable(tree, name, is_early=is_early)
@@ -154,7 +164,8 @@ class Replica:
         # The tree makes each file readable for its owner, so the records below add `S_IRUSR` to the mode.
         if script_stamp.is_file and mode is not None:  # No content follows: only the time and the mode have changed.
             record = self.index.records[name]
-            # The host must still have the recorded content. `_replaceable` has checked that, except in `.git`.
+            # The host must still have the recorded content. Outside of `.git`, `_replaceable` has checked that for a
+            # file that exists. What remains is a missing file, or a changed file in `.git`.
             if present is None or (present != record.stamp and self._project.is_repository(name)):
                 raise Refused(HELD)  # The script wrongly assumes that the host still has the content.
             stamp = tree.touch(name, present, Attributes(script_stamp.modified, mode))
@@ -197,7 +208,11 @@ class Replica:
         return {}
 
     def _replaceable(self, tree: Tree, name: str, *, is_early: bool = False) -> Stamp | None:
-        """Return the stamp of a name that may be replaced; None if it is free. Raise ``OSError`` if it must stay."""
+        """Check that a name may be replaced or removed, and return its stamp; None if nothing has that name.
+
+        Raises:
+            OSError: the name must stay, because it has no record, differs from its record, or is a running task's.
+        """
         stamp = tree.stamp(name)
         if stamp is None or self._project.is_repository(name):
             return stamp
@@ -231,15 +246,16 @@ class Replica:
         names = [name for name, record in records.items() if not mirrors(name, is_directory=record.digest == DIRECTORY)]
         with self.tree() as tree:
             for name in sorted(names, reverse=True):  # In this order, a directory comes after its content.
-                # Delete an unchanged copy. Keep any other file, which may be an output that the script lacks.
+                # First, delete the copy if it is unchanged. For a changed copy, `_replaceable` raises.
                 with contextlib.suppress(OSError):
-                    # A recorded link has the stamp `OTHER` if its target is outside of what this run mirrors.
+                    # A link whose target this run does not mirror now has the stamp `OTHER`, and not its recorded one.
                     if records[name].stamp.is_link and tree.stamp(name) is OTHER:
                         tree.remove(name, Old(OTHER))
                     # `NEVER` marks an output that the script has fetched, but may not have flushed to its disk. This
                     # copy may be the only one, so it is not deleted here, and moves to `kept` below.
                     elif records[name].stamp != NEVER and (stamp := self._replaceable(tree, name)) is not None:
                         tree.remove(name, Old(stamp))
+                # Then, move a file that is still there to `kept`, because it may be an output that the script lacks.
                 with contextlib.suppress(OSError):
                     if (stamp := tree.stamp(name)) is not None and stamp.is_file:
                         self.keep(name)

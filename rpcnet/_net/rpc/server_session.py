@@ -9,6 +9,17 @@ methods here. A small call arrives on a *lane*, a long-lived stream that many ca
 a stream of its own. A call is *in flight* from its arrival until it has ended here. Answers collect until the *pump*,
 which does the I/O of the UDP port (``pump.py``), *flushes* them to the network.
 
+The life of a call:
+
+1. Its frame arrives in ``on_lane`` or, on a stream of its own, in ``on_frame``. ``_call_of`` creates the call.
+2. ``_accept`` counts the call as in flight (``_incoming``), or refuses it at a limit. ``on_lane`` has a fast path.
+3. If the client is behind with reading, the call waits in ``_held``, until ``link_progress`` releases it.
+4. The sink gets the call, and its handler runs.
+5. ``answer`` or ``refuse`` passes the answer to ``_send``, and ``_end`` stops counting the call. ``answer`` has a fast
+   path. An answer that needs a RESULT stream first waits for that stream, and its call is in flight meanwhile.
+6. While a long answer (see below) is being sent on a RESULT stream, its call is in ``_long_results``, so that a CANCEL
+   frame can still stop the answer.
+
 The rules for calls:
 
 * A call is passed on undecoded; the RPC server interprets it.
@@ -303,6 +314,22 @@ StateSink = Callable[[StateRequest], None]
 class ServerSession(Session):
     """Receives the calls of the peer on one connection.
 
+    The methods use this state of the base class::
+
+        peer_hello    the client's HELLO; None until it has arrived
+        _hello        this side's HELLO
+        _closed       why the connection has ended; None while it is open
+        _control      the id of the control stream; -1 until it is open
+        _output       what has been written since the last flush, by stream id
+        _long         the long answers that are still being sent, by stream id
+        _streams      an `InboundStream` for each stream on which the client sends, by stream id
+
+    An ``InboundStream`` shows how far the request on a call's own stream has come::
+
+        call_id is None            the first frame is incomplete; `counted` bytes of it have arrived
+        call_id is set             the first frame has arrived
+        call_stream is set too     the call is an accepted streaming call, and later frames go to `call_stream`
+
     Args:
         pump: the pump of the connection's port.
         config: limits.
@@ -412,8 +439,8 @@ class ServerSession(Session):
         """Whether both sides make calls on the connection."""
         if self.reverse is not None:
             return self.reverse.has_called
-        # `reverse` never exists on a connection that this side has dialled (`link.is_client`), because this side
-        # already has a session for its calls there. The other side has called back if it has opened a lane.
+        # If this side has dialled (`link.is_client`), it makes its calls through the session that has dialled, and
+        # never has a `reverse`. Both sides then make calls as soon as the peer has opened a lane.
         return self._lane_count > 0 and self.link.is_client
 
     def send_goaway(self) -> None:
@@ -475,14 +502,16 @@ class ServerSession(Session):
     # --- answers
 
     def answer(self, call: IncomingCall, body: bytes) -> None:
-        """Send the result of a call; a result above the client's limit becomes ``ResourceExhausted``."""
+        """Send the result of a call; a result above the client's limit becomes ``ResourceExhausted``.
+
+        The frame also tells the client this node's load, and the digest of the code that has produced the result: the
+        code of a worker process (``call.code``) if the handler has run there, and otherwise the code of this process.
+        """
         size = len(body)
         call_id = call.call_id
         is_short = size <= self._short and self._closed is None
         if is_short and not (call.own_stream or call.is_cancelled):
-            # The fast path, for most answers. It does the same as `_send`, with fewer function calls. Each result
-            # also tells the client this node's load, and which version of the application's code has produced the
-            # result. `call.code` is 0 unless the handler has run in a worker process.
+            # The fast path, for most answers. It does the same as `_send`, with fewer function calls.
             del self._incoming[call_id]
             if (load := self._sink.in_progress) > _MAX_LOAD:  # min() is slower
                 load = _MAX_LOAD
@@ -586,7 +615,7 @@ class ServerSession(Session):
             self.forget(call)  # This tells the client on the lane that the call is over. Ending it twice is harmless.
         else:
             self.write_last(stream_id, bytes([StreamKind.RESULT]) + head, body)
-            if self._long:  # The base class's collection of the long answers that are still being sent, by stream id.
+            if self._long:  # Some long answers are still being sent.
                 # Update `_long_results`: drop the results that have been sent meanwhile, and add this one if necessary.
                 self._long_results = {
                     call_id: (result_stream, answered)
@@ -653,7 +682,8 @@ class ServerSession(Session):
 
     def on_control(self, frame: Frame) -> None:
         """Handle TWO_WAY, with which the client accepts calls too, and GOAWAY, with which it stops accepting them."""
-        # TWO_WAY is valid only once, and only after the handshake.
+        # TWO_WAY is valid only once, only after the handshake, and only if this side makes calls. In all other cases
+        # `on_two_way` is None, so the frame is refused below.
         on_two_way = None if self.is_two_way or self.link.is_early else self._on_two_way
         if frame.kind == FrameKind.TWO_WAY and on_two_way is not None:
             self.is_two_way = True
@@ -699,7 +729,7 @@ class ServerSession(Session):
     def on_lane(self, lane: int, stream: InboundStream, frames: Sequence[Fields]) -> None:
         """Handle the frames of a lane in their order. Calls that follow each other go to the sink together."""
         incoming = self._incoming
-        is_full = self._is_full()
+        must_hold_back = self._is_full()
         now = self._pump.clock.current_time()
         accepted: list[IncomingCall] = []
         try:
@@ -709,10 +739,10 @@ class ServerSession(Session):
                         self._sink.accept(accepted)
                         accepted = []
                     self._on_other_than_call(lane, stream, as_frame(fields))
-                    is_full = self._is_full()
+                    must_hold_back = self._is_full()
                     continue
                 call = self._call_of(lane, fields, now)
-                has_room = not is_full and len(incoming) < incoming.limit
+                has_room = not must_hold_back and len(incoming) < incoming.limit
                 # The fast path of `_accept`. `setdefault` registers the call as in flight, unless its id is in use.
                 if has_room and incoming.setdefault(call.call_id, call) is call:
                     accepted.append(call)
@@ -886,7 +916,10 @@ class ServerSession(Session):
             self.write(call.stream_id, frame)
 
     def _is_full(self) -> bool:
-        """Return whether a new request must be held back, because of unread output or of earlier held requests."""
+        """Return whether the client is behind with reading, so that a new request must be held back.
+
+        That also holds while earlier requests are held back. The number of calls in flight plays no part here.
+        """
         if self._link is None or self._held:
             return True
         return self._has_backlog(self._link)
