@@ -43,12 +43,18 @@ Replacing a process:
 * As a rule, a process is only retired when its successor is ready. It then finishes its calls, however long they take.
   But if the successor is replaced too, the old process has only ``drain_timeout`` left.
 * Processes are replaced one at a time, because a process and its successor both need memory.
-* Besides a reload, there are two reasons for a replacement: a process is worn out, or it has been frozen for
-  ``kill_after``. It then *needs a successor*.
-* Such a process keeps taking jobs if they would time out while waiting for the successor. Otherwise it is *spent*, and
-  gets no further job. When a spent process is idle, it may stop before its successor starts; see ``_can_stop_early``.
 * If a cancelled handler does not end, its process is retired immediately. The other calls of that process have
   ``drain_timeout`` to finish.
+
+A process that is worn out, or has been frozen for ``kill_after`` while it runs calls, goes through these steps:
+
+1. It *needs a successor* (``_ask_for_successor``), but is still ``READY``.
+2. If jobs can wait for the successor without timing out, the process is *spent*: it gets no further job
+   (``_is_spent``). Otherwise it keeps taking jobs.
+3. It is retired when its successor is ready (``_fill``). An idle spent process may be retired before its successor
+   starts (``_can_stop_early``).
+4. When it has no calls left, it is told to exit (``_stop``).
+5. If it has not exited after ``drain_timeout``, it is killed (``_watch``).
 """
 
 from __future__ import annotations
@@ -115,7 +121,21 @@ _MAX_RECENT_CODE = 16
 
 @attrs.define(eq=False)
 class _Slot:
-    """A position in the pool, which processes with the same index fill one after another."""
+    """A position in the pool, which processes with the same index fill one after another.
+
+    The slot's task, ``PoolSupervisor._keep_filled``, repeats these steps:
+
+    1. It clears ``is_stale``, adds 1 to ``starts``, and starts a process.
+    2. It waits for the outcome, and adds 1 to ``finished_starts``. There are three outcomes:
+
+       * Ready: ``current`` becomes ``previous`` and is retired, and the new process becomes ``current``.
+         ``failed_starts`` returns to 0.
+       * Failed: the new process becomes ``last_failed``, and ``failed_starts`` grows. ``current`` may keep serving.
+       * Given up for a newer reload or for the shutdown: none of these fields changes.
+
+    3. It waits until ``_replace`` sets ``is_stale``, or until the slot is not serving. If the slot is not serving, the
+       task also sleeps for ``pause``.
+    """
 
     index: int
     current: WorkerProcess | None = None
@@ -180,10 +200,15 @@ class PoolSupervisor:
     _calls = 0
     """How many calls have been given to processes."""
     _is_closing = False
+    # The states of a reload. A further request returns to "requested" from any state.
+    #
+    #   state                      set by                 _wants_reload   _reload_problem
+    #   requested                  reload                 True            None
+    #   in progress                _replace_on_request    False           None
+    #   succeeded, or never asked  _end_reload            False           ""
+    #   failed                     _end_reload            False           why old code is still running
     _wants_reload = False
-    """Whether a reload was requested that has not begun yet."""
     _reload_problem: str | None = ""
-    """Why the latest reload has left old code running; empty if it has worked, and None until it has ended."""
     _logged_failure = ""
     """The latest failure of a start that was logged, so that the same traceback is not repeated."""
 
@@ -630,7 +655,9 @@ class PoolSupervisor:
     async def wait_reloaded(self) -> str:
         """Wait until no reload is in progress. Return why the latest one has left old code; empty if it worked."""
         await self._until(lambda: self._reload_problem is not None or self._draining.is_set())
-        return "the node stops before the end of the reload" if self._reload_problem is None else self._reload_problem
+        if self._reload_problem is None:  # The reload is still requested or in progress.
+            return "the node stops before the end of the reload"
+        return self._reload_problem
 
     def _ask_for_successor(self, process: WorkerProcess, reason: str, is_warning: bool) -> None:  # noqa: FBT001
         """Mark a worn out or frozen process, so that :meth:`_replace_on_request` replaces it, and log the reason."""
@@ -652,11 +679,17 @@ class PoolSupervisor:
 
     def _is_spent(self, process: WorkerProcess) -> bool:
         """Return whether a process that needs a successor gets no further job, because jobs can afford to wait."""
-        if not process.needs_successor or process.least_time_left is None or self._draining.is_set():
+        if not process.needs_successor:
             return False
+        if process.least_time_left is None:
+            return False  # The process has had no job, so it is unknown how long jobs can wait.
+        if self._draining.is_set():
+            return False  # A draining node starts no successor.
         slot = self._slots[process.index]
-        if self._failing or (slot.previous is not None and slot.previous.calls):
-            return False  # The successor may never come: starts are failing, or the predecessor must end first.
+        if self._failing:
+            return False  # Starts are failing or hanging, so the successor may never come.
+        if slot.previous is not None and slot.previous.calls:
+            return False  # The successor only starts when the predecessor has ended, which may take any time.
         # `least_time_left` is the shortest time to its deadline with which any job has reached this process. Assume
         # that future jobs can wait that long.
         patience = min(process.least_time_left, self.config.rpc.queue_timeout or math.inf)
@@ -670,9 +703,12 @@ class PoolSupervisor:
             return False  # Its keys would have to move to other processes until the successor is ready.
         others = [other for other in self._processes if other is not process]
         has_successor = any(other.index == process.index for other in others)
-        is_last = not any(_state_of(other) == "ready" and not other.not_ready for other in others)
+        # `not_ready` holds the services that a process has reported as not ready.
+        another_serves_all = any(_state_of(other) == "ready" and not other.not_ready for other in others)
+        if has_successor or not another_serves_all:
+            return False
         # If the files on disk have changed, the new code may not start, and a stopped process cannot be brought back.
-        return not has_successor and not is_last and process.has_current_files()
+        return process.has_current_files()
 
     @enable_ki_protection
     async def _replace_on_request(self) -> None:
@@ -737,11 +773,11 @@ class PoolSupervisor:
         count = len(takers.processes)
         places, places_of_service = self._jobs.places(takers)  # how many jobs the pool can hold now
         # The node expects `concurrency` jobs in each process, and needs to know by how much the pool differs from that.
-        extra = places - (method.concurrency or 0) * count
-        extra_of_service = places_of_service - (method.service_concurrency or 0) * count
+        correction = places - (method.concurrency or 0) * count
+        service_correction = places_of_service - (method.service_concurrency or 0) * count
         # If each call needs a process of its own: how many idle processes are left after the waiting calls.
         vacant = takers.vacant - self._waiting.total() if self._takers.is_exclusive else None
-        return count, takers.threads, extra, extra_of_service, vacant
+        return count, takers.threads, correction, service_correction, vacant
 
     async def choose(self, route: Route, call: IncomingCall) -> WorkerProcess:
         """Return the process for a call. A checkpoint only if it has to wait for one.
@@ -898,7 +934,16 @@ class PoolSupervisor:
                 await self._idle.park()  # until the next call, or until a process begins to stop
 
     def _check_stall(self, process: WorkerProcess, now: float) -> None:
-        """Update the stall of a process, and move its waiting calls elsewhere if that helps."""
+        """Update the stall of a process, and move its waiting calls elsewhere if that helps.
+
+        The longer the stall lasts, the more is done:
+
+        1. From its start: the node *takes back* the waiting calls for another process, if there is a process without a
+           backlog. A backlog that contains calls with keys stays.
+        2. From ``frozen_after``: the calls are taken back if any other process is ready and not stalled.
+        3. ``_GIVE_BACK_AFTER`` later: if there is no such process, the node *gives back* the calls to their callers.
+        4. From ``kill_after``: the frozen process is killed or replaced.
+        """
         was_frozen = process.is_frozen
         frozen_after = KEYS_STAY if process.owns_keys else _LONG_STALL
         seconds = process.check_progress(now, frozen_after)
@@ -911,7 +956,7 @@ class PoolSupervisor:
         running = [other for other in self._processes if other.state is State.READY and other.stalled_since is None]
         # A short stall is only worth leaving for a process without a backlog. Any process is better than a frozen one.
         if any(process.is_frozen or not other.has_backlog for other in running):
-            process.take_back()  # The calls that have not started stay in this node, which chooses another process.
+            process.take_back()
         elif seconds >= frozen_after + _GIVE_BACK_AFTER and not process.has_given_back:
             # This happens only once in a stall, because the callers of later calls have chosen this node although they
             # knew that it is not ready.
