@@ -79,20 +79,24 @@ class _Skip(enum.Enum):
     """Which constraints a rewrite leaves out.
 
     An alias that contains itself, such as ``type Tree = PositiveInt | list[Tree]``, cannot have constraints, because
-    rewriting it would never end. If a rewrite fails for that reason, it is repeated without some constraints, in the
-    hope that the alias then has none. The attempts are ``NONE``, ``BESIDE_ANY`` and ``WITH_MODE``, in this order. Each
-    attempt leaves out only its own kind of constraints.
+    rewriting it would never end. Such a rewrite raises ``Unsupported``. But it succeeds if all constraints inside the
+    alias are left out, so :func:`with_constraints` makes up to three attempts, and uses the first that succeeds:
+
+    1. ``NONE`` keeps all constraints. Nearly every annotation needs only this attempt.
+    2. ``BESIDE_ANY`` leaves out the constraints in a union with ``Any``, as in ``PositiveInt | Any``. Nothing is lost,
+       because ``Any`` accepts every value.
+    3. ``WITH_MODE`` instead leaves out the constraints on the members of a union with ``Field(union_mode=...)``, and
+       logs a warning. Released versions accept an alias whose constraints are all in such a union, so that alias must
+       not become an error.
+
+    The third attempt drops its constraints indirectly. ``_checks`` keeps the mode among the checks, so each member of
+    the union gets it. pydantic refuses a mode on a type that is not a union. ``_Rewriter._constraint`` logs that error,
+    and leaves the member unchecked.
     """
 
     NONE = enum.auto()
     WITH_MODE = enum.auto()
-    """Leaves out the constraints on the members of a union with ``Field(union_mode=...)``, and logs a warning.
-
-    Released versions accept an alias that contains itself if all its constraints are in such a union, so that alias
-    must not become an error.
-    """
     BESIDE_ANY = enum.auto()
-    """Leaves out the constraints in a union with ``Any``. Nothing is lost, because ``Any`` accepts every value."""
 
 
 def constraints_of(annotation: Any) -> list[Constraint]:
@@ -146,9 +150,8 @@ def with_constraints(
         converts: whether a value is replaced by what its validators return.
         default: the default of the parameter or field. It is accepted even if it breaks the constraints, because
             senders cannot always leave it out.
-        beside_any: whether constraints in a union with ``Any``, as in ``PositiveInt | Any``, must be kept. The attempt
-            ``_Skip.BESIDE_ANY`` is then not made. ``field_hints.py`` passes True first, to learn whether a field needs
-            that attempt.
+        beside_any: True *keeps* the constraints beside ``Any``, by omitting the second attempt (see ``_Skip``).
+            ``field_hints.py`` passes True first, to learn whether a field needs that attempt.
 
     Raises:
         Unsupported: an alias is invalid, or has constraints and contains itself.
@@ -207,11 +210,9 @@ def _checks(metadata: Iterable[Any], skip: _Skip) -> Iterator[Any]:
         elif "_PydanticGeneralMetadata" in names and "union_mode" in vars(item):  # from `Field(union_mode=...)`
             # The mode itself has no effect here, because the sender chooses the member. So it is normally removed.
             if skip is _Skip.WITH_MODE:
-                # Keeping the mode is how this attempt drops the constraints: pydantic refuses a mode on a single
-                # member, so `_Rewriter._constraint` logs that error and leaves the member unchecked.
-                yield item
-            elif others := {name: value for name, value in vars(item).items() if name != "union_mode"}:
-                yield from importlib.import_module("pydantic").Field(**others).metadata
+                yield item  # pydantic will refuse the mode, which leaves the member unchecked; see `_Skip`.
+            elif other_options := {name: value for name, value in vars(item).items() if name != "union_mode"}:
+                yield from importlib.import_module("pydantic").Field(**other_options).metadata
         elif (names & _CHECKS and names.isdisjoint(("Strict", "Unit"))) or _is_meta(item):
             yield item
 
@@ -271,13 +272,13 @@ class _Rewriter:
             self._recursive.append(alias)
             return None
         value = alias_value(alias, include_extras=True)
-        # If the alias contains itself, only the constraints inside it are a problem, and not the checks around it. So
-        # the first rewrite leaves out `checks`. It only yields a result if the alias has constraints of its own, and
-        # it adds the alias to `_recursive` if it meets it again.
-        rewritten = self.rewrite(value, (), (*aliases, alias))
-        if rewritten is not None and alias in self._recursive:
+        # An alias that contains itself may have checks around it, but no constraints inside it. A rewrite without
+        # `checks` answers both questions: its result is None unless there are constraints inside, and it adds the alias
+        # to `_recursive` if the alias contains itself.
+        with_inner_constraints = self.rewrite(value, (), (*aliases, alias))
+        if with_inner_constraints is not None and alias in self._recursive:
             raise Unsupported("an alias that contains itself cannot have constraints; use a model")
-        return self.rewrite(value, checks, (*aliases, alias)) if checks else rewritten
+        return self.rewrite(value, checks, (*aliases, alias)) if checks else with_inner_constraints
 
     def _each_member(self, members: Sequence[Any], checks: tuple[Any, ...], aliases: tuple[Any, ...]) -> Any | None:
         """Rewrite a union, given its members. The checks on the union apply to each member."""
@@ -312,8 +313,8 @@ class _Rewriter:
         # pydantic cannot check a generic class without its type arguments, such as a bare `Secret`.
         is_known = is_known and not getattr(kind, "__parameters__", ())
         checked_as = _CHECKED_AS.get(kind, kind if is_known else Any)
-        # msgspec checks its own kind of metadata, and pydantic the rest. Validators that may only work on text are
-        # wrapped so that they skip other values, except on `Any`.
+        # msgspec checks its own kind of metadata, and pydantic the rest. `_for_parsed_values` makes a validator that
+        # only works on text skip other values. A validator on `Any` is left as it is.
         pydantic_checks = [
             check if kind is Any else _for_parsed_values(check) for check in checks if not _is_meta(check)
         ]

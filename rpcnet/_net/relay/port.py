@@ -19,7 +19,15 @@ The rules of this file:
   blocked event loop does not end a tunnel.
 
 Two tasks use the port. :meth:`RelayPort.run` opens tunnels, sends their queues and asks the questions. The endpoint's
-task reads the tunnel, through ``wait_readable`` and ``receive``. Either task may find that the tunnel is lost.
+task reads the tunnel, through ``wait_readable`` and ``receive``. The port has three states:
+
+1. *No tunnel*, at first and after each loss. ``_tunnel`` is None. ``send`` keeps its frames in ``_kept``, and
+   ``wait_readable`` waits for the event ``_has_changed``.
+2. *Tunnel open*. ``_open`` enters this state: it sets ``_tunnel``, creates ``_tunnel_scope``, and sets the event.
+   ``run`` then serves the tunnel inside that scope. Either task may find that the tunnel is lost, and calls ``_lose``.
+   That returns to state 1: it cancels the scope, closes the tunnel, and creates a new event.
+3. *Closed*, which is final. ``close`` sets ``_is_closed``, ends any tunnel, and sets the event, so that
+   ``wait_readable`` wakes up and raises.
 """
 
 from __future__ import annotations
@@ -125,14 +133,15 @@ class RelayPort:
         self._timeout = timeout
         self._open_tunnel = partial(open_tunnel, security=security, name=name, environment=environment)
         self._first_hops = FirstHops(environment)
+        """Looks up the IP addresses to which a tunnel's TCP connection goes."""
         self._question = encode_frame(FIND, data=wanted.encode()[:1024])
+
+        # The state of the port, which the module's docstring describes.
         self._tunnel: Tunnel | None = None
         self._tunnel_scope = trio.CancelScope()
-        """The scope in which ``_serve`` runs the current tunnel. ``_end_tunnel`` cancels it."""
         self._has_changed = trio.Event()
-        """Set when a tunnel has opened, or the port was closed. ``wait_readable`` waits for it while there is no
-        tunnel, and ``_end_tunnel`` replaces it with a new event."""
         self._is_closed = False
+
         self._may_read = False
         """Whether the tunnel has become readable since it was last read."""
         self._lost_at = -math.inf  # When the latest tunnel was lost.
@@ -149,7 +158,7 @@ class RelayPort:
         self._dropped = 0
         self._refusals = 0
         self._note_retry = environment.note_retry
-        """Tells a blocking client why connecting is being retried, for its error message. None means no longer."""
+        """Tells a blocking client why connecting is being retried, for its error message. None clears the reason."""
         self.environment = AliasEnvironment()
         """The environment for the endpoint of this port."""
         self.members: list[str] = []
@@ -168,7 +177,7 @@ class RelayPort:
 
     @property
     def is_refused(self) -> bool:
-        """Whether one side has not accepted the credentials of the other."""
+        """Whether a relay or this client has rejected the other's credentials. Unrelated to :meth:`refused`."""
         return any(error.code == CLOSE_UNAUTHENTICATED for error in self.failures.values())
 
     def explain(self, message: str) -> str:
@@ -182,7 +191,9 @@ class RelayPort:
     # --- tunnels
 
     async def open(self, *, lookup_timeout: float = math.inf) -> bool:
-        """Try each relay, with a head start for each, until there is a tunnel; return whether there is one.
+        """Try the relays until there is a tunnel; return whether there is one.
+
+        The attempts overlap: the next attempt begins when the previous attempt has failed, or after ``_HEAD_START``.
 
         Args:
             lookup_timeout: seconds after which a lookup is given up, if that is before its own timeout.
@@ -287,6 +298,7 @@ class RelayPort:
         self._end_tunnel()
 
     def _end_tunnel(self) -> None:
+        """Stop ``_serve`` and close the tunnel, if there is one."""
         self._tunnel_scope.cancel()
         if self._tunnel is not None:
             self._tunnel.close(CLOSE_NORMAL)

@@ -1,14 +1,20 @@
 """The executor's pickles, and how they become the parts of an RPC message.
 
-A :class:`Pickle` uses protocol 5: long buffers, such as the data of arrays, stay *out of band*, beside the stream.
-*Long* means at least ``SHARED_BYTES`` (128 KiB). In the *script* (the program that owns the executor), the pickle of a
-task goes through these steps:
+A :class:`Pickle` uses protocol 5. The words for what it consists of:
+
+* The *stream* is the pickle's own bytes. The pickler writes it in *pieces*.
+* A *buffer* is long data that stays *out of band*, beside the stream, such as the data of an array. *Long* means at
+  least ``SHARED_BYTES`` (128 KiB).
+* A *block* is a piece that is stored only once, however many streams contain it (``_blocks.py``).
+* A *part* is one of the byte strings of a message.
+
+In the *script* (the program that owns the executor), the pickle of a task goes through these steps:
 
 1. A pickler creates it. Its buffers are still the memory of the original value.
 2. :meth:`Pickle.captured` copies the buffers, because the script may change the value while the task waits. Pickles
-   with equal buffers, or with equal pieces of their streams (*blocks*, see ``_blocks.py``), share one copy.
-3. :meth:`Pickle.for_sending` joins the pieces. For workers on this machine, it moves long parts into files in memory
-   (``_files.py``), which a message only has to name.
+   with equal buffers share one copy, and equal pieces become one block.
+3. :meth:`Pickle.for_sending` joins short pieces. For workers on this machine, it moves long pieces and buffers into
+   files in memory (``_files.py``), which a message only has to name.
 4. :func:`pack` builds the message. Each long buffer is a part of its own, so that the client can send a repeated buffer
    only once.
 
@@ -41,10 +47,18 @@ _File: TypeAlias = BufferFile | FileRange
 
 
 class Pickle(NamedTuple):
-    """A pickled value. Its parts are memory, except in the pickle of a task in the script.
+    """A pickled value.
 
-    There, :meth:`captured` may turn pieces into blocks, and buffers into files. After :meth:`for_sending`, no blocks
-    are left, and a piece may be a file too. The buffer of a large memmap is a ``FileRange`` from the start.
+    The types of its pieces and buffers depend on the step that has made it::
+
+        made by                        a piece is              a buffer is
+        a pickler                      memory                  memory, or a FileRange for a large memmap
+        captured                       memory or a Block       memory, a FileRange, or with in_files a BufferFile
+        for_sending(in_files=True)     memory or a BufferFile  memory, a FileRange or a BufferFile
+        for_sending(in_files=False)    memory                  memory
+        unpack                         memory                  memory, or what its buffer_from returns
+
+    "Memory" is ``bytes`` or a ``memoryview``. :meth:`load` needs all pieces and buffers to be memory.
     """
 
     pieces: Sequence[Any]
@@ -65,12 +79,12 @@ class Pickle(NamedTuple):
         """Return a pickle that stays the same if the value changes. With ``in_files``, buffers are copied to files."""
         if self.size < SHARED_BYTES:
             return self
-        pieces = [*shared(self.pieces)]  # Each long piece becomes a block, which other pickles may have too.
+        pieces = [*shared(self.pieces)]  # Each piece that is worth sharing becomes a block.
         buffers = [_captured(buffer, in_file=in_files) for buffer in self.buffers]
         return Pickle(pieces, buffers, self.size)
 
     def for_sending(self, *, in_files: bool) -> Pickle:
-        """Prepare a captured pickle for :func:`pack`, with its long parts in files where possible, or all in memory."""
+        """Prepare a captured pickle for :func:`pack`, with its long data in files where possible, or all in memory."""
         moved = _in_file if in_files else _in_memory
         return Pickle([*map(moved, joined(self.pieces))], [*map(moved, self.buffers)], self.size)
 
@@ -87,8 +101,8 @@ def _captured(memory: memoryview | FileRange, *, in_file: bool) -> Buffer | _Fil
     # Read-only memory may be a mapped file that is larger than the RAM. So it is only copied when its task is sent.
     if in_file and not memory.readonly and (file := file_of(memory)):
         return file
-    # This copies writable memory, and returns read-only memory as it is. The second argument makes equal buffers share
-    # one copy from `SHARED_BYTES` on.
+    # This copies writable memory, and returns read-only memory as it is. Equal buffers share one copy if they are
+    # longer than the second argument, that is, if they have at least `SHARED_BYTES`.
     return unchanging(memory, SHARED_BYTES - 1)
 
 
@@ -138,15 +152,17 @@ def check_size(size: int) -> None:
 def pack(pickles: Iterable[Pickle], header: object = None) -> list[memoryview]:
     """Return the parts of a message with some pickles and a header, which may be any simple value.
 
-    Part 0 is a pickle of ``(entries, header)``, with one entry for each pickle. Each further part is one piece or
-    buffer that is long, or is a view instead of ``bytes``. For example, a small pickle and a pickle with one large
-    array give::
+    Part 0 is a pickle of ``(entries, header)``, with one entry for each pickle. The entry for a small pickle is just
+    its bytes. Any other entry is ``(pieces, buffers, size)``, and gives each piece and buffer by its *place*:
+
+    * Short ``bytes`` are in the entry themselves.
+    * Long ``bytes`` and all views become further parts of the message. The place is the index of the part.
+    * For a file, the place is its address.
+
+    For example, a small pickle and a pickle with one large array give::
 
         part 0   ([bytes of the small pickle, ([bytes of the stream], [1], size)], header)
         part 1   the data of the array
-
-    So the entry for a small pickle is just its bytes. Any other entry is ``(pieces, buffers, size)``, where each piece
-    and buffer is given by its *place*: the bytes themselves, the index of a part, or the address of a file.
     """
     parts: list[Buffer] = [b""]
 
