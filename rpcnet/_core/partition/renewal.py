@@ -65,6 +65,24 @@ _FEW = 3
 class Renewal:
     """Changes a node's generations (``voters.generations``) and whether it is sure (``voters.follower``) over time.
 
+    The node's trust, ``voters.follower.trust``, starts as ``NEW``. This class changes it as follows::
+
+        from      to        when                                                        in
+        any       SURE      the node has been writable for one overlap                  `_expire`
+        NEW       UNTRIED   the same, but during or just after a mass join              `_expire`
+        SURE      UNSURE    the node is halted, or was paused                           `_doubt`
+        any       UNSURE    the halted node adopts the voters of a member               `take`
+
+    Being blind is independent of the trust: a sure node can be blind. ``_notice_stalls`` makes the node blind, and
+    ``_expire`` ends that once the node is sure and has no lag. Adopting voters also resets it.
+
+    Each rule that involves waiting counts from a timestamp of its own::
+
+        timestamp        when the node last noted that            what waits for it
+        `_doubted_at`    it was halted, paused, or new and alone  being sure, and expiry: one overlap
+        `_writable_at`   it was writable                          adopting voters: one overlap
+        `_mass_join_at`  a mass join was reported                 becoming sure, and unconfirmed expiry: one overlap
+
     Args:
         overlap: returns the overlap in seconds, for a number of voters.
         renews: returns whether the node with an id supports generations. Nodes up to version 0.3 do not.
@@ -126,8 +144,8 @@ class Renewal:
         A cluster that has shrunk shortly before this node was last writable still counts as larger, because the other
         side of a cut may not have heard of that.
         """
-        lately = self._writable_at - _OVERLAPS_TO_OUTDATE * self._overlap
-        return len(self._voters.boots) > _FEW or self._many_at > lately
+        shortly_before_last_writable = self._writable_at - _OVERLAPS_TO_OUTDATE * self._overlap
+        return len(self._voters.boots) > _FEW or self._many_at > shortly_before_last_writable
 
     @property
     def _needs_confirmation(self) -> bool:
@@ -252,7 +270,7 @@ class Renewal:
                 voters.generations = voters.generations.followed_by(boots, now)
 
     def _expire(self, now: float, hold: float) -> None:
-        """If this node has been writable for one overlap, make it sure, and let old generations expire.
+        """If this node has been writable for one overlap, make it sure, clear its marks, and expire old generations.
 
         Nothing happens while the node would lose its quorum if the suspected voters turned out to have failed.
         """
@@ -266,12 +284,15 @@ class Renewal:
             return
         voters.follower = voters.follower.sure(is_lagging=self._lag > 0)
 
-        # A generation may expire if its successor began at ``cutoff`` or earlier. Each further condition moves the
-        # cutoff back. Now that the node is sure, ``reunited`` also clears the marks of the voters that were away.
+        # The node is sure now, so ``reunited`` clears the marks of the voters that were away.
+        # A generation may expire if its successor began at ``cutoff`` or earlier. The cutoff is the earliest of:
+        # * one overlap ago;
+        # * for a blind node, and after a mass join: ``confirmations.until()``, the time up to which all changes of the
+        #   voters are confirmed;
+        # * after a large loss: ``hold`` seconds ago.
         cutoff = now - overlap
         if self._needs_confirmation:
             # A blind node only clears marks and expires generations as far as they are confirmed. It needs no ``hold``.
-            # ``confirmations.until()`` is the time up to which all changes of the voters are confirmed.
             self._confirmed_until = max(self.confirmations.until(), self._confirmed_until)
             voters.generations = voters.generations.reunited(voters.nodes, self._confirmed_until)
             cutoff = min(cutoff, self._confirmed_until)
@@ -300,6 +321,11 @@ class Renewal:
         return voters.has_quorum(self._strategy, voters.lost | voters.suspected)
 
     # --- questions and answers
+    #
+    # The one question, `AskStanding`, has two uses, and `answer` replies to both with a `Standing`:
+    #
+    # * A halted node looks for newer voters. It asks in `_ask`, and processes the answers in `take`.
+    # * A writable node wants its generations confirmed. It asks in `ask_to_confirm`, and `confirmations` keeps count.
 
     def _ask(self, now: float) -> None:
         """On a halted node: ask some halted members how new their voters are, and one writable member to vouch."""
@@ -319,9 +345,8 @@ class Renewal:
         confirmations = self.confirmations
         is_sure = voters.follower.trust is Trust.SURE
         needs_answers = self._needs_confirmation or (is_sure and self._is_after_mass_join(now))
-        # A node that is not sure only needs answers if it is blind, and cannot use them until it is sure, because it
-        # expires nothing before. After a mass join, becoming sure takes one overlap. So such a node only begins to ask
-        # in the second half of that overlap.
+        # Only a sure node can use the answers, because it expires nothing before. After a mass join, becoming sure
+        # takes one overlap. So a blind node that is not sure yet waits with its questions for half of that overlap.
         is_too_early = not is_sure and now < self._mass_join_at + self._overlap / 2
         if is_too_early or not (is_writable and len(live) > 1 and needs_answers):
             confirmations.stop()
