@@ -22,6 +22,14 @@ The rules of this file:
 * However a call ends, its other attempts are cancelled, on their servers too, and have ended when the call returns.
 * An attempt that is still dialling a silent node has sent nothing. So it can move to another node, even if its method
   is not idempotent.
+
+The steps of a hedged call:
+
+1. The first attempt begins. If the policy has a delay for its method, ``_begin_hedged`` sets a timer.
+2. That timer or ``on_overdue`` calls ``attempt.wake``, which resumes the task or callback that waits for the call.
+3. ``_result_of`` opens a ``_Race``, with one task for each attempt (``_take_part``), and one task that starts the
+   hedges (``_hedge_when_due``). From now on, ``attempt.wake`` wakes that last task instead.
+4. ``_Race.end`` stores the deciding outcome and cancels all tasks. ``_result_of`` returns or raises that outcome.
 """
 
 from __future__ import annotations
@@ -65,7 +73,7 @@ class _Race:
     nursery: trio.Nursery
     running: list[Attempt[NodeInfo]] = attrs.Factory(list)
     changed: trio.Event = attrs.Factory(trio.Event)
-    """Set when an attempt ends or becomes overdue. ``_add_attempts`` replaces the event before each wait."""
+    """Set when an attempt ends or becomes overdue. ``_hedge_when_due`` replaces the event before each wait."""
     outcome: list[tuple[NodeInfo, bytes | BaseException]] = attrs.Factory(list)
     """Empty until the race ends. Then its only entry has the deciding node, and that node's result or error."""
 
@@ -73,12 +81,13 @@ class _Race:
         """Let an attempt join the race, and keep further attempts away from its node."""
         self.request.state.avoid(peer.id)
         self.running.append(attempt)
-        # From now on, `attempt.wake()` wakes the task in `_add_attempts`, and not the task that waits for the attempt.
+        # From now on, `attempt.wake()` wakes the task in `_hedge_when_due`, not the task that waits for the attempt.
         attempt.on_wake = lambda: self.changed.set()  # noqa: PLW0108 - the event is replaced
 
     def end(self, peer: NodeInfo, outcome: bytes | BaseException) -> None:
         """Store an outcome if it is the first, and cancel the other attempts."""
-        self.outcome = self.outcome or [(peer, outcome)]
+        if not self.outcome:
+            self.outcome = [(peer, outcome)]
         self.nursery.cancel_scope.cancel()
 
 
@@ -148,11 +157,7 @@ class HedgingCaller(Caller[NodeInfo]):
         return Tie.STRICT_KEY if spill_over == NEVER else Tie.KEY
 
     def on_overdue(self, attempt: Attempt[NodeInfo]) -> None:
-        """If the call of an overdue attempt may get a hedge, mark the attempt, and wake the code that starts hedges.
-
-        Before a race, ``attempt.wake`` resumes the task or callback that waits for the call, which then opens the race
-        in :meth:`_result_of`. During a race, it wakes :meth:`_add_attempts`.
-        """
+        """If the call of an overdue attempt may get a hedge, mark the attempt, and wake the code that starts hedges."""
         if self._hedging is not None and attempt.deadline != inf and self.is_repeatable(attempt.target):
             attempt.is_overdue = True
             attempt.wake()
@@ -247,14 +252,18 @@ class HedgingCaller(Caller[NodeInfo]):
     # --- races
 
     async def _result_of(self, attempt: Attempt[NodeInfo], peer: NodeInfo) -> bytes:
-        """Wait for the encoded result of an attempt, or of a hedge that wins against it."""
+        """Wait for the encoded result of an attempt, or of a hedge that wins against it.
+
+        A race is opened unless the client has no policy, the attempt has ended, or the call can never get a hedge. In
+        those three cases, the base class waits for the attempt alone.
+        """
         if self._hedging is None:
             return await super()._result_of(attempt, peer)
 
         # A hedge has two possible causes: the policy's delay passes, or the attempt becomes overdue. If the policy has
         # no delay for this call, wait for the attempt without a race, until it ends or becomes overdue.
         has_delay = attempt.hedge_delay != inf
-        if attempt.is_in_flight and not (attempt.is_overdue or has_delay):
+        if attempt.is_in_flight and not attempt.is_overdue and not has_delay:
             await attempt.wait_end()  # `on_overdue` ends this wait too.
 
         # `count_end` is the callback that takes the attempt off its node's load. It is cleared when the attempt ends.
@@ -273,7 +282,7 @@ class HedgingCaller(Caller[NodeInfo]):
             async with trio.open_nursery() as nursery:
                 race = _Race(self.request_of(attempt), nursery)
                 race.add(attempt, peer)
-                nursery.start_soon(self._add_attempts, self._hedging, race, attempt, peer)
+                nursery.start_soon(self._hedge_when_due, self._hedging, race, attempt, peer)
                 await self._take_part(race, attempt, peer)
         except BaseExceptionGroup:  # the caller was cancelled, and all attempts with it
             await trio.lowlevel.checkpoint_if_cancelled()  # Raise a plain `Cancelled` instead of the group.
@@ -288,29 +297,30 @@ class HedgingCaller(Caller[NodeInfo]):
             self.hedges_won += 1
         return outcome
 
-    async def _add_attempts(self, hedging: Hedging, race: _Race, first: Attempt[NodeInfo], peer: NodeInfo) -> None:
+    async def _hedge_when_due(self, hedging: Hedging, race: _Race, first: Attempt[NodeInfo], peer: NodeInfo) -> None:
         """Start a hedge whenever one is due, until the race has ended."""
         count = hedging.policy.max_hedges
-        # The times at which the policy starts hedges, as a stack: the next time is last, and infinity always remains.
-        # Without a delay, `hedge_delay` is infinite, and so are all of these times.
-        times = [inf, *[first.begun + number * first.hedge_delay for number in range(count, 0, -1)]]
+        # The times at which the policy starts hedges, as a stack. For two hedges with a delay of 1 s, and a first
+        # attempt that began at 10 s, it is `[inf, 12, 11]`. Infinity means "never", and is not popped. Without a delay,
+        # all of the times are infinite.
+        due_times = [inf, *[first.begun + number * first.hedge_delay for number in range(count, 0, -1)]]
         try:
             # An attempt may already have its result although its task has not ended the race yet.
             while not race.outcome and all(attempt.result is None for attempt in race.running):
                 await trio.lowlevel.checkpoint_if_cancelled()
-                if trio.current_time() >= times[-1]:  # The policy's delay has passed, and the policy's budget pays.
-                    times.pop()
-                    self._add_attempt(race, hedging.may_hedge)
+                if trio.current_time() >= due_times[-1]:  # The policy's delay has passed, and the policy's budget pays.
+                    due_times.pop()
+                    self._try_hedge(race, hedging.may_hedge)
                 # If all attempts are overdue, the retry budget pays.
                 if all(attempt.is_overdue for attempt in race.running) and race.request.state.has_attempts_left():
-                    self._add_attempt(race, self._budget.withdraw)
+                    self._try_hedge(race, self._budget.withdraw)
                 race.changed = trio.Event()
-                with trio.move_on_at(times[-1]):
+                with trio.move_on_at(due_times[-1]):
                     await race.changed.wait()
         except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - a strategy's error is raised without a group
             race.end(peer, error)
 
-    def _add_attempt(self, race: _Race, pay: Callable[[], bool]) -> None:
+    def _try_hedge(self, race: _Race, pay: Callable[[], bool]) -> None:
         """Start a hedge if there is an untried node, and if ``pay`` can take a token from its budget."""
         request = race.request
         target = request.target

@@ -20,6 +20,12 @@ The ``binding`` of a call says how it is treated:
 * ``GRANTED``: it was held, and now has a slot.
 * ``QUEUED``: it waits in the port's queue, because ``max_running_handlers`` is reached.
 
+A call arrives as ``LOOSE`` or ``BOUND``. This file changes the binding at these moments::
+
+    `admit` decides on the call, or `forget` gives it up     -> BOUND
+    `screen` leaves the call in the port's queue             -> QUEUED
+    `_grant` starts a held call                              -> GRANTED, which `admit` then lets pass
+
 Three more terms:
 
 * A *tentative* call is not idempotent, and was sent while its slot was still busy, so that its large arguments could
@@ -123,7 +129,7 @@ class SlotKeeper:
         self._cancelled: dict[tuple[int, float | None], str] = {}
         """The cancelled handlers that still ran at the last check: their method names, by ``id()`` and start."""
         self._check_at = -math.inf
-        """When to look for such handlers again."""
+        """From when on the timer also looks for such handlers again. The timer does not fire just for that."""
 
     def _room(self) -> int:
         """Return the room under ``max_running_handlers``, less the queued calls that already wait for that room."""
@@ -136,12 +142,10 @@ class SlotKeeper:
 
     def admit(self, call: IncomingCall, handler: Handler, slots: MethodSlots) -> bool:
         """Return True if a call may start now. Otherwise, it has been held or answered."""
-        # Mark the call as decided, so that it is never treated as loose or as granted a second time. The branches below
-        # use the local `binding`, which says how the call has to be treated now.
-        binding = call.binding
-        call.binding = BOUND
+        treated_as = call.binding
+        call.binding = BOUND  # Mark the call as decided, so that it never counts as loose or granted a second time.
         scheduler = slots.scheduler
-        if binding is Binding.GRANTED:
+        if treated_as is Binding.GRANTED:
             scheduler.on_started(call.number)
             return True
 
@@ -150,31 +154,31 @@ class SlotKeeper:
         session = cast(ServerSession, call.session)
         if call.is_tentative:
             verdict = scheduler.on_tentative_call(call, session, call.number, self._now())
-        elif binding is Binding.LOOSE and len(call.body) <= self._config.lane_limit_bytes:  # the call is not large
+        elif treated_as is Binding.LOOSE and len(call.body) <= self._config.lane_limit_bytes:  # it is not large
             verdict = scheduler.on_loose_call(call, session, call.number, capacity, self._now())
         elif handler.is_forwarded and call.affinity is not None:
             verdict = Verdict.START  # the call has a routing key, and waits in the worker process that owns that key
-        elif binding is Binding.LOOSE and (
+        elif treated_as is Binding.LOOSE and (
             verdict_for_offer := scheduler.on_large_call(call, session, call.number, capacity, self._now())
         ):
             # The call is large, and had an offer. Without an offer, `on_large_call` returns None.
             verdict = verdict_for_offer
         else:  # a bound call, or a large call for which no slot was offered
-            binding = BOUND
+            treated_as = BOUND
             verdict = scheduler.on_bound_call(call, call.number, capacity)
             if verdict is Verdict.HOLD:
                 scheduler.on_overtaken(call.number)
 
         # Carry out its verdict.
         if call.is_tentative or (
-            binding is Binding.LOOSE and scheduler.awaits_offer(session, call.number, is_large=call.own_stream)
+            treated_as is Binding.LOOSE and scheduler.awaits_offer(session, call.number, is_large=call.own_stream)
         ):
             # The caller may be waiting for a new offer before it uploads its next call. That offer cannot be made here,
             # because this call does not count as running yet. So let the timer make it in a moment.
             self._watch(slots, 0.0)
-        # A bound call that only lacks a thread is not held, because threads have a queue of their own. It then waits in
-        # that queue, and so overtakes the callers of all methods that need threads, and not only those of its method.
-        if binding is BOUND and verdict is Verdict.START and capacity.free <= 0:
+        if treated_as is BOUND and verdict is Verdict.START and capacity.free <= 0:
+            # The call starts without free capacity: it only lacks a thread, and threads have a queue of their own. By
+            # waiting in that queue, the call overtakes the callers of all methods that need threads.
             self._on_overtaken(call)
         if verdict is Verdict.RETURN:
             self.give_back(call)
@@ -199,9 +203,10 @@ class SlotKeeper:
                 will_end = call.is_cancelled or (
                     call.is_tentative and not _is_allowed(call.session, call.number, handler)
                 )
-                # A call that is going to end skips `admit`. Either way, a call that is not held or returned stays.
-                if not (will_end or self.admit(call, handler, handler.slots)):
-                    continue  # it has been held or returned
+                if not will_end:
+                    is_admitted = self.admit(call, handler, handler.slots)
+                    if not is_admitted:
+                        continue  # The call has been held or returned, so it leaves the queue.
                 # The call stays in the queue. If it is going to end, this releases the offer that it came for. If it
                 # was admitted, it is already bound, and there is nothing to release.
                 self.forget(call)
@@ -393,11 +398,11 @@ class SlotKeeper:
         self._due = now + self._interval if self.contended else math.inf
         self._interval = min(1.25 * self._interval, _LONGEST_INTERVAL)
         if now >= self._check_at:
-            self._warn_of_cancelled_jobs(now)
+            self._warn_of_cancelled_handlers(now)
 
-    def _warn_of_cancelled_jobs(self, now: float) -> None:
+    def _warn_of_cancelled_handlers(self, now: float) -> None:
         """Warn of cancelled handlers that keep other calls waiting, if they already did so at the previous check."""
-        wanted = {slots.scheduler for slots in self.contended if slots.concurrency is not None}  # calls wait for these
+        contended_schedulers = {slots.scheduler for slots in self.contended if slots.concurrency is not None}
         lacks_threads = any(slots.uses_threads and slots.concurrency is None for slots in self.contended)
 
         def keeps_calls_waiting(handler: Handler) -> bool:
@@ -405,9 +410,9 @@ class SlotKeeper:
                 return False
             # A unary handler ends by itself, but a generator may wait for its next value forever.
             may_keep_thread = handler.slots.uses_threads and handler.definition.shape.streams_results
-            return handler.slots.scheduler in wanted or (lacks_threads and may_keep_thread)
+            return handler.slots.scheduler in contended_schedulers or (lacks_threads and may_keep_thread)
 
-        before = self._cancelled
+        at_previous_check = self._cancelled
         self._check_at = now + _LINGERS_AFTER
         # A handler is identified by its `id()` together with its start, because an `id()` may be reused.
         self._cancelled = {
@@ -415,7 +420,7 @@ class SlotKeeper:
             for active in self._table.suspended
             if active.call.is_cancelled and keeps_calls_waiting(active.handler)
         }
-        if methods := sorted({method for job, method in self._cancelled.items() if job in before}):
+        if methods := sorted({method for key, method in self._cancelled.items() if key in at_previous_check}):
             self._check_at = now + _WARNING_INTERVAL
             log.warning(
                 "calls wait for the slot of a cancelled handler of %s that still runs: a plain def cannot be "

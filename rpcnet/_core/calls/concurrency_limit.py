@@ -17,10 +17,17 @@ cannot be waiting for each other, and every call is admitted. Otherwise, a new c
   less company. A method that is merely slow, or whose calls differ, gives no such evidence. For a method that runs in
   threads, it is also evidence if many calls in a row were late while all threads were in use.
 
-A needless refusal is worse than a late call, so the first refusal needs strong evidence, and bursts are spared. After a
-refusal, the method counts as *limited* for a while, and weak evidence is enough. If calls turn out to be no faster with
-less company, the evidence disappears. A limited method then admits a third more calls than have recently been running,
-so the concurrency grows step by step until no call is refused.
+A needless refusal is worse than a late call, so the first refusal is the hardest to get. Each refusal on evidence makes
+the method *limited* for a while. What happens to a call that is expected to be late depends on that state::
+
+    the method is   evidence         the call is
+    not limited     strong           refused, unless it is spared, as in a burst (`_spares_first_refusal`)
+    not limited     weak or none     admitted
+    limited         strong or weak   refused
+    limited         none             admitted, up to a third more calls than have recently been running
+
+The last row lifts the limit. If calls turn out to be no faster with less company, the evidence disappears, and the
+concurrency grows step by step until no call is refused.
 
 The server keeps ``running`` up to date, asks :meth:`ConcurrencyLimit.refusal` before it starts a call, and reports each
 finished call to :meth:`ConcurrencyLimit.record`.
@@ -96,11 +103,14 @@ class ConcurrencyLimit:
         """How many calls in a row have missed their deadlines while the node had run out of threads."""
         self._most_served = 0
         """The most concurrent calls that were served in time since a call was last late."""
-        # About the latest call: its end, the calls that ran then, its duration, and its duration per running call.
         self._ended_at = -math.inf
+        """When the latest call ended."""
         self._running_at_end = 0
+        """How many calls were running at that moment."""
         self._last = 0.0
+        """The duration of the latest call."""
         self._last_per_call = 0.0
+        """The value that the latest call has added to ``_per_call``."""
 
     def record(
         self, ahead: int, seconds: float, now: float, *, work: float, is_late: bool = False, was_full: bool = False
@@ -117,8 +127,9 @@ class ConcurrencyLimit:
         """
         if is_late and seconds < self._seconds.mean / 2:
             return  # Its timeout was unusually short, which says nothing about other calls.
-        # The method has been idle if the pause since the last call ended is much longer than this call's own duration.
-        if now - self._ended_at > _FORGET_AFTER + 2 * seconds or self._has_become_faster(ahead, seconds, now):
+        # Idle means that the pause since the previous call ended is much longer than this call's own duration.
+        has_been_idle = now - self._ended_at > _FORGET_AFTER + 2 * seconds
+        if has_been_idle or self._has_become_faster(ahead, seconds, now):
             # The recent calls no longer describe the method.
             self._seconds = _Average()
             self._concurrency = _Average()
@@ -167,12 +178,13 @@ class ConcurrencyLimit:
             self._by_octave[octave] = _Average()
         # The average remembers half as many calls as the octave is wide: for a company of 16 to 31, that is 8 calls.
         # So if the company rises once from 16 to 31, these 16 calls replace most of what was known about the octave.
-        self._by_octave[octave].add(seconds, max((1 << octave) / 4, 1))
+        highest_concurrency = 1 << octave  # 32 in the example, which is twice the width.
+        self._by_octave[octave].add(seconds, max(highest_concurrency / 4, 1))
 
     def refusal(self, time_left: float, now: float) -> float | None:
         """Decide about a new call: return the seconds that it would take if it must be refused, or None to admit it.
 
-        ``time_left`` is the number of seconds until the call's deadline.
+        ``time_left`` is the number of seconds until the call's deadline. The comments call it the timeout.
         """
         if self.running < _MIN_RUNNING or self._work * self.running < _OWN_SHARE * time_left:
             # The work of this method's own calls cannot explain a queue. That exempts long polling, and cheap methods
@@ -188,16 +200,17 @@ class ConcurrencyLimit:
 
         # The second condition: is there evidence of a queue?
         is_limited = now < self._limited_until
-        if not is_limited and self._may_be_in_time(time_left):
+        if not is_limited and self._spares_first_refusal(time_left):
             return None
         if self._has_queue(time_left, now):
             self._limited_until = now + 2 * max(time_left, self._seconds.mean)  # Two timeouts, or two slow calls.
             return expected
         # The evidence has gone, so the concurrency may grow, step by step. A refusal here does not prolong the limit.
         # Otherwise, handlers that hang would keep `running` high, and the method would stay limited for ever.
-        return expected if is_limited and self.running >= _GROWTH * self._concurrency.mean else None
+        grows_too_fast = is_limited and self.running >= _GROWTH * self._concurrency.mean
+        return expected if grows_too_fast else None
 
-    def _may_be_in_time(self, time_left: float) -> bool:
+    def _spares_first_refusal(self, time_left: float) -> bool:
         """Return whether there is any reason to spare a call the first refusal."""
         # As many concurrent calls have just been served in time, so this is only a burst.
         has_served_as_many = self.running < self._most_served and self._seconds.mean < time_left
@@ -225,7 +238,8 @@ class ConcurrencyLimit:
         # 1, of 0 to 3, and of 0 to 7. The least company gives the most contrast, but more calls give a smaller error.
         base_seconds = base_weight = 0.0
         for octave, average in sorted(self._by_octave.items()):
-            if 1 << octave > _LESS_CONCURRENCY * self._concurrency.mean:
+            highest_concurrency = 1 << octave
+            if highest_concurrency > _LESS_CONCURRENCY * self._concurrency.mean:
                 break
             base_seconds += average.mean * average.weight
             base_weight += average.weight
@@ -233,7 +247,7 @@ class ConcurrencyLimit:
             # The standard error of the difference between the two averages.
             error = self._noise.mean * math.sqrt(1 / base_weight + 1 / recent.weight)
             if recent.mean > max(_LATE_SHARE * time_left, _STRONG_RATIO * base, base + _STANDARD_ERRORS * error):
-                return True
+                return True  # This is strong evidence.
         # While the method is limited, weak evidence is enough: `recent.mean > _WEAK_RATIO * base`, for the widest
         # baseline. Both sides are multiplied by `base_weight`, which is 0 if there is no baseline.
         return now < self._limited_until and recent.mean * base_weight > _WEAK_RATIO * base_seconds

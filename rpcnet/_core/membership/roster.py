@@ -3,7 +3,9 @@
 The table has one record for every node that this node remembers. A node is *present* if it is alive or suspect, and
 *gone* if it has failed or left. A gone node is *reaped*, that is forgotten, after a while. A record's *boot id* grows
 with every start of the node's process, and its *incarnation* with every suspicion that the node refutes. An
-*accusation* is one observer's evidence against a suspect, whose strength is called *phi*.
+*accusation* is one observer's evidence against a suspect, whose strength is called *phi*. A record's *status* is its
+boot id, incarnation and state together. Its *vitals* are what the node reports about its own condition, such as its
+stalls and its network coordinates.
 
 The rules of this file:
 
@@ -113,7 +115,8 @@ class Member:
     source: str | None = None
     """The source address of its pings, if that is not its advertised address."""
     refused_until: float = -1.0e9
-    """Until when datagrams go to ``source`` because the port at its advertised address is closed."""
+    """Until when datagrams go to ``source`` because the port at its advertised address is closed. This is not the
+    ``refused`` of an accusation, which is what an accuser has observed."""
 
     def accusation_list(self) -> tuple[Accusation, ...]:
         """Return the accusations as they are sent."""
@@ -313,12 +316,12 @@ class Roster:
             if record.state is NodeState.ALIVE:  # A fast path: for this case, ``_transition`` only calls ``_arrival``.
                 return self._arrival(member, None, record.info(), origin) + _vitals_heard(None, record, origin)
             # The accusations are stored first, because ``NodeSuspected`` lists them. But their events come after it.
-            heard = self._accuse(member, accusations, origin) if record.state is NodeState.SUSPECT else []
-            return self._transition(member, None, origin) + heard + _vitals_heard(None, record, origin)
+            accused = self._accuse(member, accusations, origin) if record.state is NodeState.SUSPECT else []
+            return self._transition(member, None, origin) + accused + _vitals_heard(None, record, origin)
 
         # The node is known, so the news is merged into its record.
         old = member.record
-        new = merge(old, record)
+        new = merge(old, record)  # This is `old` itself if the news adds nothing.
         # Whether a failed node is dead, because an accuser has found its port closed. This must be read first, because
         # the change of status below clears the accusations.
         is_dead = new.state is NodeState.FAILED and any(
@@ -331,14 +334,14 @@ class Roster:
                 member.heard_at = max(member.heard_at, origin.alive_at)
         # Accusations only count if they are about the current incarnation.
         is_accusable = new.state is NodeState.SUSPECT and _status(record) == _status(new)
-        heard = self._accuse(member, accusations, origin) if is_accusable else []
+        accused = self._accuse(member, accusations, origin) if is_accusable else []
         if new is old:
-            return heard or None  # The record is unchanged, so at most the accusations are news.
-        dead = [DeathConfirmed(new.id, at=origin.at, cause=origin.cause)] if is_dead else []
-        return dead + self._transition(member, old, origin) + heard + _vitals_heard(old, new, origin)
+            return accused or None  # The record is unchanged, so at most the accusations are news.
+        death_confirmed = [DeathConfirmed(new.id, at=origin.at, cause=origin.cause)] if is_dead else []
+        return death_confirmed + self._transition(member, old, origin) + accused + _vitals_heard(old, new, origin)
 
     def refresh(self, member: Member, vitals: Vitals, origin: Origin) -> list[ClusterEvent] | None:
-        """Apply the *vitals* that a member reports, such as its stalls; return None if they are not new."""
+        """Apply the vitals that a member reports; return None if they are not new."""
         member.heard_at = max(member.heard_at, origin.published_at)
         if vitals.epoch <= member.record.vitals.epoch:
             return None
@@ -412,7 +415,7 @@ class Roster:
     def _accuse(self, member: Member, accusations: Iterable[Accusation], origin: Origin) -> list[ClusterEvent]:
         """Store the accusations that add evidence against a member, and return an event for each of them."""
         record = member.record
-        heard: list[ClusterEvent] = []
+        events: list[ClusterEvent] = []
         for entry in accusations:
             known = member.accusations.get(entry.accuser)
             phi = quantize(entry.phi)
@@ -429,7 +432,7 @@ class Roster:
             accusation = Accusation(entry.accuser, phi, refused)
             # The mapping is replaced and not changed, because members without accusations share ``_NOBODY``.
             member.accusations = {**member.accusations, accusation.accuser: accusation}
-            heard.append(
+            events.append(
                 Accused(
                     node_id=record.id,
                     boot_id=record.boot_id,
@@ -441,7 +444,7 @@ class Roster:
                     cause=origin.cause,
                 )
             )
-        return heard
+        return events
 
     # --- events
 
@@ -462,12 +465,23 @@ class Roster:
                 NodeSuspected(node=node, phi=phi, accusers=accusers, age=origin.age, at=origin.at, cause=origin.cause)
             )
         # ``NodeJoined`` and ``NodeReplaced`` already carry the new record, so they need no ``NodeUpdated``.
-        if old is not None and old.boot_id == new.boot_id and _public(old) != _public(new) and not _joins(events):
+        if old is not None and old.boot_id == new.boot_id and _public(old) != _public(new) and not _has_join(events):
             events.append(NodeUpdated(node=node, previous=old.info(), at=origin.at, cause=origin.cause))
         return events
 
     def _arrival(self, member: Member, old: MemberRecord | None, node: NodeInfo, origin: Origin) -> list[ClusterEvent]:
-        """Return the event for a present node that has joined, restarted or recovered, if it has."""
+        """Return the event for a present node that has joined, restarted or recovered, and mark it as announced.
+
+        ``old`` is the previous record, and ``member.record`` is already the new record. The first matching row counts::
+
+            the node was             and now                  event
+            never announced          -                        NodeJoined
+            alive or suspect         has a higher boot id     NodeReplaced
+            left                     -                        NodeJoined
+            failed                   has a higher boot id     NodeJoined
+            failed                   -                        NodeRecovered
+            suspect                  is alive                 NodeRecovered
+        """
         at = origin.at
         cause = origin.cause
         if old is None or not member.announced:
@@ -512,10 +526,9 @@ def _vitals_heard(old: MemberRecord | None, new: MemberRecord, origin: Origin) -
     A new node without coordinates needs no such event, because its :class:`NodeJoined` has everything else.
     """
     vitals = new.vitals
-    # The vitals of a new node are no news if they lack coordinates. The vitals of a known node are no news if they are
-    # the same object as before, which means that the merge has kept the old vitals.
-    is_known = vitals.coordinates is None if old is None else vitals is old.vitals
-    if is_known or vitals == NO_VITALS:
+    # If the merge has kept the vitals of a known node, they are the same object as before.
+    adds_nothing = (vitals.coordinates is None) if old is None else (vitals is old.vitals)
+    if adds_nothing or vitals == NO_VITALS:
         return []
     heard = VitalsHeard(
         node_id=new.id, coordinates=vitals.coordinates, stall=vitals.stall, at=origin.at, cause=origin.cause
@@ -523,5 +536,5 @@ def _vitals_heard(old: MemberRecord | None, new: MemberRecord, origin: Origin) -
     return [heard]
 
 
-def _joins(events: Sequence[ClusterEvent]) -> bool:
+def _has_join(events: Sequence[ClusterEvent]) -> bool:
     return any(isinstance(event, NodeJoined) for event in events)

@@ -31,11 +31,18 @@ The rules of this file:
 * If no running host may take a task, the task is *held* here until the hosts change. It is not sent to wait in the
   farm, because a held task can be cancelled, and delays no other task.
 * With a mirror, the outcomes of a chunk wait in a *parcel* until the files that its tasks have written are back.
-* A task is always in exactly one place: waiting in its group, held, in a call, in a parcel, or finished.
 * A task is sent again only if it has not started, or if the executor has ``idempotent=True``, by which the user allows
   tasks to run twice. Such an executor also gives a task a *second run* on another host after an ``OSError`` or
   ``ImportError``, because those may be the fault of the host.
 * Other threads only add tasks and cancel them. Code of the application never runs under the lock.
+
+An unfinished task is in exactly one of four places. Apart from cancellation and failure, it moves on like this::
+
+    place                       moved by          to
+    waiting (`group.waiting`)   `_send`           a call, or held if no running host may take the task
+    held (`_held`)              `_release_held`   waiting, when the hosts have changed
+    in a call (`_calls`)        `_receive`        finished (with a mirror: a parcel), or waiting, to be sent again
+    in a parcel (`_parcels`)    `_deliver`        finished, or waiting if its files are lost and it may run twice
 """
 
 from __future__ import annotations
@@ -182,8 +189,10 @@ class Dispatcher:
         self._kept_functions = Kept[int]()
         """With ``keep_globals``: the sizes of the functions that some worker has kept, by their digests."""
         self._farm = Farm(self._count_workers)
-        # `_are_calls_short` says whether the chunk of the latest reply has run for less than `_SHORT_CALL`.
-        self._are_calls_short = self._is_closing = False
+        self._are_calls_short = False
+        """Whether the chunk of the latest reply has run for less than ``_SHORT_CALL``."""
+        self._is_closing = False
+        """Set by ``close`` and ``_break``. New tasks are refused, and the thread ends when no task is left."""
         self._over = threading.Event()
         """Set when the thread has ended the workers."""
         self._thread = threading.Thread(target=Context().run, args=(self._run,), name="rpcnet executor", daemon=True)
@@ -465,8 +474,10 @@ class Dispatcher:
                 group = self._queue[0]
                 if group.waiting and not group.is_cancelled:
                     # `waiting` is a heap by position. Its first task may go once the hosts have its input files.
-                    may_go = group.waiting[0].submitted_at < sent_until and self._has_room(group)
-                    return _Chunk(group, group.take(self.workers, sent_until), group.function) if may_go else None
+                    hosts_have_inputs = group.waiting[0].submitted_at < sent_until
+                    if hosts_have_inputs and self._has_room(group):
+                        return _Chunk(group, group.take(self.workers, sent_until), group.function)
+                    return None
                 if group.waiting:  # The group is cancelled, and `_end_cancelled` is already in the mailbox.
                     return None
                 self._queue.popleft().is_queued = False  # The group is empty for now. `add` may queue it again.
@@ -491,18 +502,19 @@ class Dispatcher:
     def _send(self, chunk: _Chunk) -> None:
         """Start the call of a chunk. If that is not possible, hold its tasks or end them."""
         group, tasks, *_ = chunk
-        if self._files.mirror is not None and not self._has_files(chunk):
-            return  # `_has_files` has ended the tasks.
+        if self._files.mirror is not None and not self._provide_files(chunk):
+            return  # The tasks have failed or were cancelled.
         if not group.start():
             return  # The future was cancelled.
 
         # Choose the hosts that the call must avoid. The first task decides, because all tasks of a chunk avoid the same
-        # hosts. `first_run` is set if this is a task's second run, and only then can `avoided_by` return None.
+        # hosts.
         chunk = chunk._replace(hosts=self._roster.hosts)
         avoided = self._hosts.avoided_by(group, tasks[0])
-        first_run = tasks[0].first_run
-        if avoided is None and first_run is not None:
-            # There is no host for the second run, so the error of the first run stands.
+        first_run = tasks[0].first_run  # None unless this is the task's second run.
+        no_host_for_second_run = avoided is None  # For a first run, `avoided_by` always returns a set.
+        if no_host_for_second_run and first_run is not None:
+            # The error of the first run stands.
             self.note_failure(group, first_run.summary, first_run.host)
             self._finish(chunk, {tasks[0].position: first_run.error})
             return
@@ -627,17 +639,18 @@ class Dispatcher:
         if (mirror := self._files.mirror) is None or not outcomes:
             self._pass_on(chunk.group, outcomes)
             return
-        remote = None
+        host_copy = None
         is_of_former_host = False
-        # `remote` is the mirror's state for the host, and its `prefix` is the directory of the host's copy. Without a
-        # prefix, the host works on the script's own files, and nothing has to come back.
+        # `mirror.remotes` has the state of each host's copy of the files, and `prefix` is the directory of that copy.
+        # Without a prefix, the host works on the script's own files, and nothing has to come back.
         if node is not None and mirror.remotes[node.name].prefix:
-            remote = mirror.remotes[node.name]
+            host_copy = mirror.remotes[node.name]
             # The host may have been lost since it ran the chunk, or restarted, which gives it another boot id.
             is_of_former_host = self._roster.hosts[node.name] != Entry(HostState.RUNNING, node.boot_id)
         tasks = [task for task in chunk.tasks if task.position in outcomes]
         with self._lock:
-            self._parcels.append(Parcel(chunk.group, tasks, outcomes, remote, mirror.ledger.now(), is_of_former_host))
+            parcel = Parcel(chunk.group, tasks, outcomes, host_copy, mirror.ledger.now(), is_of_former_host)
+            self._parcels.append(parcel)
 
     def _pass_on(self, group: Group, outcomes: dict[int, Outcome]) -> None:
         """Count the results, which are the outcomes of type ``Pickle``, and give all outcomes to their group."""
@@ -671,7 +684,7 @@ class Dispatcher:
         may_be_fault_of_host = self._idempotent and stage is Stage.RUNNING and failure.may_be_of_host
         # A failure outside the task's own code says nothing about the host, so the farm is then told None.
         self._report_to_farm(chunk, has_failed=may_be_fault_of_host if stage is Stage.RUNNING else None)
-        if (retry := self._after_refusal(group, task, node, stage, failure)) is not None:
+        if (retry := self._retry_unstarted(group, task, node, stage, failure)) is not None:
             return self._record_outcomes(chunk, node.name, results[:-1], reply.files), [retry, *rest]
         if stage in _INITIALIZER_STAGES:
             self._break_for_initializer(failure, results[-1], node.name)
@@ -792,7 +805,7 @@ class Dispatcher:
         self.note_failure(group, summary_of(WorkerLost(text)), host or "a lost worker", len(tasks))
         return dict.fromkeys([task.position for task in tasks], partial(WorkerLost, text))
 
-    def _after_refusal(self, group: Group, task: Task, node: NodeInfo, stage: Stage, failure: Failure) -> Task | None:
+    def _retry_unstarted(self, group: Group, task: Task, node: NodeInfo, stage: Stage, failure: Failure) -> Task | None:
         """Return the task to send again if a worker could not start it, and another attempt may succeed.
 
         Return None if the task has run, or if no host is left that could start it.
@@ -806,15 +819,18 @@ class Dispatcher:
         if stage is Stage.FINDING_FUNCTION:
             return task._replace(needs_function=True)
 
-        # The worker cannot run the initializer, or cannot load the task. Only another host can help with that.
+        # If the worker cannot run the initializer, or cannot load the task, only another host can help.
         if stage in _INITIALIZER_STAGES:
             self._hosts.note_failed_initializer(node.name, node.boot_id)
             # The set can be empty, because `expects_other_than` itself skips the hosts whose initializer has failed.
             has_chance = self._hosts.expects_other_than(frozenset())
-        else:
-            # A second run is sent again even if no host is left, because `_send` then passes on the first run's error.
+        elif stage in LOADING:
             avoided = group.refused_by | task.refused_by | {node.name}
-            has_chance = stage in LOADING and (task.first_run is not None or self._hosts.expects_other_than(avoided))
+            # A second run is sent again even if no host is left, because `_send` then passes on the first run's error.
+            is_second_run = task.first_run is not None
+            has_chance = is_second_run or self._hosts.expects_other_than(avoided)
+        else:
+            return None  # The task has run.
         if not has_chance:
             return None
 
@@ -867,10 +883,11 @@ class Dispatcher:
     # * A *round* lasts from the first chunk of an idle executor to the outcomes of the last chunk. The dispatcher moves
     #   files itself only at the start and at the end of a round. In between, the mirror's own threads do that.
 
-    def _has_files(self, chunk: _Chunk) -> bool:
-        """Begin a round if the executor was idle, and return whether some host has the files for a chunk.
+    def _provide_files(self, chunk: _Chunk) -> bool:
+        """Begin a round if the executor was idle, and return whether the chunk may be sent.
 
-        If no host has them, the chunk and all waiting tasks fail.
+        False means that this method has ended the chunk's tasks. Either their group was cancelled, or no host has the
+        files. In the second case, all waiting tasks fail too.
         """
         error = self._files.begin_round()
         if chunk.group.is_cancelled:
@@ -955,4 +972,6 @@ def _cause_of(error: RpcNetError) -> tuple[str | None, str]:
     """Return the host on which a call was lost, if any, and why."""
     if isinstance(error, StatusError) and error.hops:
         return error.hops[0].node, error.message
-    return None, "no host is left, and none has come back in time" if isinstance(error, NoWorkers) else str(error)
+    if isinstance(error, NoWorkers):
+        return None, "no host is left, and none has come back in time"
+    return None, str(error)

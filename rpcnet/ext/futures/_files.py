@@ -50,6 +50,16 @@ _SAMPLES = 64
 _COMPARED_BYTES = 256 << 10
 """Buffers are compared in pieces of this size, which stay in the CPU's cache."""
 
+_mapped: dict[int, object] = {}
+"""By the address of each live mapping: the weak reference whose callback unmaps it."""
+_by_path: weakref.WeakValueDictionary[tuple[int, str, int], OpenFile] = weakref.WeakValueDictionary()
+"""The open files, by process id, path and inode. The process id keeps a forked child from using its parent's
+entries."""
+_holders: weakref.WeakSet[BufferFile | OpenFile | mmap.mmap] = weakref.WeakSet()
+"""The objects that count against ``MAX_DESCRIPTORS``. Each holds one descriptor."""
+_by_sample: weakref.WeakValueDictionary[tuple[int, int, bytes], BufferFile] = weakref.WeakValueDictionary()
+"""The copies, by process id, size, and a sample of their bytes."""
+
 
 class FileAddress(NamedTuple):
     """How a worker finds a file of the script."""
@@ -182,6 +192,15 @@ class Original:
     """In a worker: a buffer of which several tasks each need a private copy.
 
     If the buffer is in a file, a copy is a private mapping, which costs little. Otherwise the bytes are copied.
+    The original has ``_memory``, ``_file``, or both::
+
+        the buffer has arrived as                    `_memory`      `_file`   a copy is made by
+        plain memory in the call                     that memory    None      copying
+        a sealed file of the RPC transport           that memory    set       mapping
+        an address                                   None           set       mapping
+        an address, but descriptors are scarce       one mapping    None      copying
+
+    The last row does not apply to a part of a memmap's file, which always stays open.
 
     Args:
         place: the memory of the buffer, or the address of its file.
@@ -197,8 +216,7 @@ class Original:
         self._file: tuple[int, int, int] | None = None
         """The descriptor, the offset and the size; None if copies have to be made from ``_memory``."""
         if not isinstance(place, FileAddress):
-            # The buffer has arrived in the call. If the RPC transport has delivered it in a sealed file, `_part` is
-            # that file, which each task can map.
+            # `part_behind` returns the transport's sealed file, or None for plain memory.
             self._memory = place
             self._part = part_behind(memoryview(place)) if maps else None
             if self._part is not None:
@@ -222,9 +240,10 @@ class Original:
             return self._memory
         if self._file is None:
             return memoryview(bytearray(self._memory or b""))
-        # With too many mappings, copy the content. The new mapping then ends as soon as this function returns.
         memory = _map_privately(*self._file)
-        return memory if len(_mapped) <= _MAX_MAPPINGS else memoryview(bytearray(memory))
+        if len(_mapped) > _MAX_MAPPINGS:
+            return memoryview(bytearray(memory))  # Copy, so that the new mapping ends when this function returns.
+        return memory
 
 
 def _map_privately(descriptor: int, offset: int, size: int) -> memoryview:
@@ -262,17 +281,6 @@ def _array_type(size: int) -> Any:
     return ctypes.c_ubyte * size
 
 
-_mapped: dict[int, object] = {}
-"""By the address of each live mapping: the weak reference whose callback unmaps it."""
-_by_path: weakref.WeakValueDictionary[tuple[int, str, int], OpenFile] = weakref.WeakValueDictionary()
-"""The open files, by process id, path and inode. The process id keeps a forked child from using its parent's
-entries."""
-_holders: weakref.WeakSet[BufferFile | OpenFile | mmap.mmap] = weakref.WeakSet()
-"""The objects that count against ``MAX_DESCRIPTORS``. Each holds one descriptor."""
-_by_sample: weakref.WeakValueDictionary[tuple[int, int, bytes], BufferFile] = weakref.WeakValueDictionary()
-"""The copies, by process id, size, and a sample of their bytes."""
-
-
 def file_of(memory: memoryview) -> BufferFile | None:
     """Return a new or existing file with the present content of a long buffer, or None if no file can be created."""
     if sys.platform != "linux":
@@ -304,7 +312,7 @@ def _libc() -> ctypes.CDLL:
 
 
 def _has_room() -> bool:
-    """Return whether this module may hold another descriptor."""
+    """Return whether this module is below its own limit. ``has_spare_descriptors`` checks the whole process."""
     return sys.platform == "linux" and len(_holders) < min(MAX_DESCRIPTORS, os.sysconf("SC_OPEN_MAX") // 4)
 
 
