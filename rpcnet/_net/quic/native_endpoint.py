@@ -142,7 +142,8 @@ class NativeConnection(native.Connection):
 
     def end_idle(self, now: float) -> list[tuple[bytes, Address]]:
         """End an idle connection silently; return the datagrams for a peer that still sends."""
-        self.close(CLOSE_IDLE, None, IDLE_MESSAGE)  # This prepares the datagrams. The next line corrects `ended`.
+        # `close` prepares the datagrams, but records a deliberate close in `ended`. So replace that with a silent end.
+        self.close(CLOSE_IDLE, None, IDLE_MESSAGE)
         self.ended = Ended(_INTERNAL_ERROR, is_application=False, message=IDLE_MESSAGE, by_peer=False, is_silent=True)
         return self.datagrams_to_send(now)
 
@@ -176,7 +177,7 @@ class NativeEndpoint(QuicEndpoint):
             is_signed,  # The engine calls this to check the signature of a peer's handshake.
         )
         self._credentials: Credentials | None = None  # The credentials that the engine has got last.
-        self._generation = 0  # When the identity's generation differs from this, the engine's tickets are invalid.
+        self._generation = 0  # The identity's generation in which the engine's tickets are valid.
         self._by_number: dict[int, QuicLink] = {}
         self._probe_bytes: BoundedDict[str, tuple[int, float]] = BoundedDict(_MAX_ROUTES)
         """For each host, the result of ``_max_probe_bytes`` and the time until which that result is used."""
@@ -246,9 +247,15 @@ class NativeEndpoint(QuicEndpoint):
 
     # --- input
 
-    # A turn begins with `read_open`, in which the engine processes the datagrams of open connections. It leaves all
-    # other datagrams in `held`. The caller then takes these from the function that `reader` returns, and passes each to
-    # `receive`. Whenever `held` is empty, that function lets the engine read again, until the turn is over.
+    # If the engine has the socket (`_lender` is set), the pump reads the datagrams of a turn in these steps:
+    #
+    # 1. `read_open` sets the turn's budget, `_left`, and calls `_read_socket` once.
+    # 2. In `_read_socket`, the engine processes the datagrams of open connections, which count against `_left`. It
+    #    leaves all other datagrams to Python, in the queue `held`. If the socket is empty, `_left` becomes 0.
+    # 3. The pump takes the held datagrams from the function that `reader` returns, and passes those of QUIC to
+    #    `receive`. When `held` is empty, that function repeats step 2, until `_left` is used up.
+    #
+    # Otherwise `read_open` does nothing, and the pump passes every datagram of QUIC to `receive`.
 
     def read_open(self, now: float) -> bool:
         """Let the engine read the lent socket once; return whether Python should go on with :meth:`reader`."""
@@ -289,8 +296,8 @@ class NativeEndpoint(QuicEndpoint):
         self.read_directly += taken
         refused = batch.refused
         if refused:
-            # The statistics add `read_directly` to the datagrams of links. It includes the datagrams that the engine
-            # has refused, so subtract these.
+            # The statistics report `_count.datagrams + read_directly` as the datagrams of links. Refused datagrams are
+            # a part of `taken`, but must not appear in that sum, so subtract them from its other term.
             self._count.datagrams -= refused
             self._count.refused += refused
         for datagram in batch.others:
@@ -393,9 +400,16 @@ class NativeEndpoint(QuicEndpoint):
     # --- events
 
     def _settle(self, link: QuicLink, now: float) -> None:
-        """Deliver a link's events to its handler. Then end the link, or schedule its next flush or its timer."""
+        """Deliver a link's events to its handler. Then end the link, or schedule its next flush or its timer.
+
+        A link ends in three steps, which may all happen in one call:
+
+        1. The engine reports the end in ``poll.closed``. ``NativeConnection.close`` and a panic skip this step.
+        2. ``connection.ended`` records how the connection has ended.
+        3. ``_finish`` removes the link, tells its handler, and sets ``link.closed``.
+        """
         connection: Any = link.engine  # without a cast, which would be a call for every turn
-        is_verified = link.proof is not None  # as it was before the events below, which may complete the handshake
+        was_verified = link.proof is not None  # The events below may complete the handshake.
 
         # Take the events from the engine, and deliver them.
         try:
@@ -409,18 +423,16 @@ class NativeEndpoint(QuicEndpoint):
             link.count(poll.unacknowledged_bytes)
             has_output = poll.has_output
             timer = poll.timer
-            closed = poll.closed
-            if closed is not None:  # First, so that the handlers of the last events can see that the link has ended.
-                connection.ended = Ended(
-                    closed.code, closed.is_application, closed.message, closed.by_peer, closed.is_silent
-                )
+            end = poll.closed
+            if end is not None:  # First, so that the handlers of the last events can see that the link has ended.
+                connection.ended = Ended(end.code, end.is_application, end.message, end.by_peer, end.is_silent)
             for event in poll.events:
                 handler = link.handler
-                if type(event) is native.StreamData and is_verified and link.closing is None and handler is not None:
+                if type(event) is native.StreamData and was_verified and link.closing is None and handler is not None:
                     handler.link_data(link, event.stream_id, event.data, event.is_end)  # The fast path of `_handle`.
                 else:
                     self._handle(link, connection, event)
-            if closed is not None:
+            if end is not None:
                 self._on_closed(link, connection)
 
         # End the link, or else report its progress and schedule what it does next.
@@ -433,11 +445,11 @@ class NativeEndpoint(QuicEndpoint):
             return
         # `has_output` dates from before the events. Completing a handshake may add output, so if the link was not
         # verified before the events, ask the engine again.
-        if link.closing is not None or has_output or (not is_verified and connection.has_output):
+        if link.closing is not None or has_output or (not was_verified and connection.has_output):
             self._flush_soon(link, now)
         elif timer is not None and timer < link.wake_at and link.wake_at > now + SOON:
-            # Only an acknowledgement may be due: it goes out with the next data, or when the timer fires. The link's
-            # timer is set to the engine's earlier time, unless it is about to fire anyway.
+            # Nothing needs a flush now: at most an acknowledgement is pending, which goes out with the next data or on
+            # the engine's `timer`. That timer is earlier than the link's, which is not about to fire, so move it up.
             self._wake_by(link, timer, now)
 
     def _handle(self, link: QuicLink, connection: NativeConnection, event: native.Event) -> None:
@@ -460,7 +472,10 @@ class NativeEndpoint(QuicEndpoint):
             self._begin_early(link, event)
 
     def _on_closed(self, link: QuicLink, connection: NativeConnection) -> None:
-        """Handle that the engine reports the end of a connection, and send its close if the engine has closed it."""
+        """Keep the ids of a connection whose end the engine has reported, and send its close packets if it has any.
+
+        It has close packets only if the engine itself has closed it, and not silently.
+        """
         connection.keep_routes()
         if connection.ended is not None and not connection.ended.by_peer and not connection.ended.is_silent:
             link.close_packets = connection.datagrams_to_send(self._clock())
@@ -477,10 +492,13 @@ class NativeEndpoint(QuicEndpoint):
     # --- output
 
     def send_at_once(self, link: QuicLink, stream_id: int, data: bytes, now: float) -> bool:
-        """Write to a stream and send, in one call of the engine; return False if the caller must queue the data."""
+        """Write to a stream and send, in one call of the engine; return False if the caller must queue the data.
+
+        This fast path needs the lent socket, and a link that is verified, open, and not waiting for a flush.
+        """
         connection: Any = link.engine  # as above
-        is_usual = link.proof is not None and link.closing is None and link.closed is None and not link.dirty
-        if self._lender is None or not is_usual or connection.ended is not None:
+        is_ready = link.proof is not None and link.closing is None and link.closed is None and not link.dirty
+        if self._lender is None or not is_ready or connection.ended is not None:
             return False
         try:
             written: native.Written = connection.write_now(stream_id, data, now)
