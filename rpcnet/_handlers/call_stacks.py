@@ -67,16 +67,17 @@ class StackFinder:
 
     def __init__(self, root: Task, loop_thread: int) -> None:
         self._parts = defaultdict[object, list[Any]](list)
-        """The *parts* that work for a call, or for a ``concurrent.futures.Future``, by that call or future.
+        """Maps each *owner* to the *parts* that work for it.
 
-        A part is the coroutine of a Trio task, or the tuple of the frames of a thread.
+        An owner is a call, or the ``concurrent.futures.Future`` of a thread pool. A part is the coroutine of a Trio
+        task, or the frames of a thread as a tuple.
         """
-        self._in_loop: _Frames = ()
+        self._loop_stack: _Frames = ()
         """The stack of the event loop's thread, if that is not the current thread."""
         for thread, frames in _other_threads().items():
             self._add_thread(frames)
             if thread == loop_thread:
-                self._in_loop = frames
+                self._loop_stack = frames
         tasks = [root]  # this list grows during the loop, until it has the whole tree of tasks
         for task in tasks:
             for nursery in task.child_nurseries:
@@ -85,7 +86,7 @@ class StackFinder:
                 self._parts[call].append(task.coro)
 
     def _add_thread(self, frames: _Frames) -> None:
-        """Record whom a thread works for, with its stack from the frame in which that work begins."""
+        """Record a thread under its owners, if it has any. The frames outside of its work for them are left out."""
         for index, frame in enumerate(frames):
             if owners := _owners_of(frame):
                 for owner in owners:
@@ -124,37 +125,47 @@ class StackFinder:
         distinct = dict.fromkeys(_lines(frames) for frames in shown)
         return [list(lines) for lines in distinct][:MAX_STACKS]
 
-    def _follow(self, awaited: Any, futures: deque[Any]) -> _Frames:
+    def _follow(self, awaited: Any, to_visit: deque[Any]) -> _Frames:
         """Return the stack of a coroutine, by following its chain of awaits to the innermost frame.
 
-        In each iteration, ``awaited`` is the next link of the chain. ``futures`` is the queue of the search in
-        :meth:`stacks_of`. The futures and tasks that a link waits for are appended to it, and get their own stacks.
+        In each iteration, ``awaited`` is the next link of the chain. It is one of these:
+
+        * A suspended coroutine or generator. It adds its frame to the stack, and the chain goes on with what it awaits.
+        * A running coroutine. The chain ends, because the loop's thread has the rest of the stack.
+        * The iterator of a future, or a step of an async generator. It has no frame, but refers to the future or the
+          generator. The chain goes on with the generator.
+
+        The futures and asyncio tasks that a link waits for are not a part of this stack. They are appended to
+        ``to_visit``, the queue of :meth:`stacks_of`.
         """
         frames: list[FrameType] = []
         while awaited is not None:
-            # Collect the variables of the coroutine, including the contents of closure cells.
-            held = [gc.get_referents(ref) if type(ref) is CellType else [ref] for ref in gc.get_referents(awaited)]
-            variables = [value for values in held for value in values]
-            if type(awaited) not in _ATTRIBUTES:
-                # This is the iterator of a future, or a step of an async generator. It has no frame, but refers to the
-                # future or the generator.
-                futures += filter(_is_future, [awaited, *variables])
+            variables = _variables_of(awaited)
+            has_frame = type(awaited) in _ATTRIBUTES
+            if not has_frame:
+                to_visit += filter(_is_future, [awaited, *variables])
                 awaited = next((value for value in variables if type(value) in _ATTRIBUTES), None)
                 continue
             frame_attribute, awaited_attribute = _ATTRIBUTES[type(awaited)]
             frame = getattr(awaited, frame_attribute)
             if frame is None or frame in frames:  # the coroutine has ended, or the chain leads in a circle
                 break
-            if frame in self._in_loop:  # the coroutine is running, so the loop's thread has the rest of its stack
-                return [*frames, *self._in_loop[self._in_loop.index(frame) :]]
+            if frame in self._loop_stack:  # the coroutine is running
+                return [*frames, *self._loop_stack[self._loop_stack.index(frame) :]]
             frames.append(frame)
             awaited = getattr(awaited, awaited_attribute)
-            futures += _tasks_among(variables, is_waiting=_package_of(frame) == "asyncio")
+            to_visit += _tasks_among(variables, is_inside_asyncio=_package_of(frame) == "asyncio")
             # rpcnet's `drive` steps through the handler by hand, instead of awaiting it. So Python's chain of awaits
             # does not lead to the handler, and the search goes on with the coroutine in the frame's `RunningCall`.
             if frame.f_code is drive.__code__:
                 awaited = next((value.coroutine for value in variables if type(value) is RunningCall), None)
         return frames
+
+
+def _variables_of(link: object) -> list[Any]:
+    """Return the objects that a link in a chain of awaits refers to, with closure cells replaced by their contents."""
+    held = [gc.get_referents(ref) if type(ref) is CellType else [ref] for ref in gc.get_referents(link)]
+    return [value for values in held for value in values]
 
 
 def _other_threads() -> dict[int, _Frames]:
@@ -225,18 +236,18 @@ def _behind(future: Any) -> Iterator[object]:
         yield from filter(_is_future, gc.get_referents(*getattr(callback, "__closure__", None) or ()))
 
 
-def _tasks_among(variables: Iterable[Any], *, is_waiting: bool) -> Iterator[object]:
+def _tasks_among(variables: Iterable[Any], *, is_inside_asyncio: bool) -> Iterator[object]:
     """Yield the asyncio tasks that a frame owns, given its variables.
 
-    ``is_waiting`` says that the frame belongs to asyncio itself, as with ``wait_for`` or ``wait``. Such a frame is
-    taken to wait for every future in its variables, so those futures are yielded too.
+    A frame inside asyncio itself, such as ``wait_for``, is taken to wait for every future in its variables,
+    so those futures are yielded too.
     """
     for value in variables:
         if _is_instance(value, "rpcnet._asyncio.host", "_HostedTask"):  # an asyncio task that a Trio task waits for
             yield value._task  # noqa: SLF001 - only read
         elif _is_instance(value, "asyncio", "TaskGroup"):
             yield from tuple(getattr(value, "_tasks", ()))[:_MAX_VISITED]
-        elif is_waiting:
+        elif is_inside_asyncio:
             candidates = tuple(value)[:_MAX_VISITED] if type(value) is set else [value]  # `wait` has a set
             yield from filter(_is_future, candidates)
 
