@@ -6,12 +6,22 @@ have different contracts. A server lists a hash of each method in its HELLO, the
 the service's name and the method's name. ``target.contract`` is None for a *call by name*, whose caller has no
 contract. Such a call is sent unchecked, and only examined if the server rejects it; see :func:`explain_refusal`.
 
+``Caller`` checks a call with a contract in these steps:
+
+1. It compares the two hashes itself. If they are equal, the versions are compatible, and nothing here is needed.
+2. :func:`method_entry` checks that the server has the method, in the same shape.
+3. :func:`is_compatible` applies the stored *verdict* to the call. If the connection has no verdict for the method yet,
+   :func:`compare_contracts` fetches the server's description and stores a verdict, and this step is repeated.
+
+A verdict is a ``Limit(most_arguments, version, reason, status)``. It has the server's version of the service, and says
+why and with which status the server rejects calls. Its ``most_arguments`` is one of these::
+
+    ANY_NUMBER    the server accepts every call of the method
+    a count       the server accepts the calls with at most that many arguments
+    _NO_CALL      the server accepts no call of the method
+
 The rules of this file:
 
-* Equal hashes mean that the versions are compatible. ``Caller`` compares them itself, and then needs nothing from here.
-  If the hashes differ, :func:`compare_contracts` fetches the server's description of the method, once per connection.
-  It stores the verdict as ``Limit(most_arguments, version, reason, status)``: how many arguments the server accepts,
-  the server's version of the service, and why and with which status the server rejects other calls.
 * An incompatible call is rejected before anything is sent, and the error names the method and each difference. A
   caller that can choose another server does so; see :class:`Incompatible`.
 * A server whose method has fewer parameters still accepts the calls that do not use the additional parameters.
@@ -116,10 +126,10 @@ def method_entry(session: ClientSession, target: Target) -> MethodEntry:
 
 
 def is_compatible(session: ClientSession, target: Target, method: MethodEntry, body: bytes) -> bool:
-    """Return whether a call is known to be compatible; False if the server has to be asked.
+    """Return True if the stored verdict accepts a call, and False if there is no verdict yet.
 
     Raises:
-        Incompatible: the call is known to be incompatible. The message names the method and the differences.
+        Incompatible: the verdict rejects the call. The message names the method and the differences.
     """
     limit = session.verdicts.get((method.number, target.schema))  # `target.schema` is the hash of the caller's version.
     if limit is None:
@@ -163,11 +173,11 @@ async def _compare(session: ClientSession, target: Target, method: MethodEntry, 
     """Compare the server's description of a method with the caller's, and return which calls the server accepts."""
     version = _version(session, target)
     if target.contract is not None and target.contract.asks_for_json:
-        # This caller wants results as JSON, which older servers cannot write. Its `target.schema` has a suffix, so that
-        # it equals no server's hash, and even a server with an equal contract is checked here.
+        # This caller wants results as JSON, which older servers cannot write. So every server must be checked here,
+        # even if its contract is equal. For that, `target.schema` has a suffix, which makes it differ from any hash.
         if ("rpcnet.Reflection", "describe_json") not in session.methods:
             return Limit(_NO_CALL, version, "its version of rpcnet cannot answer with JSON")
-        if method.schema == target.contract.hashes[target.name[1]]:
+        if method.schema == target.contract.hashes[target.name[1]]:  # the hash without the suffix
             return Limit(ANY_NUMBER, version, "")
 
     theirs = await _describe(session, target, timeout_ms)

@@ -179,8 +179,14 @@ class MessageSizer:
     """Writes messages, and keeps count of a message while it is packed, so that an oversized one fails early.
 
     The converters of ``conversion.py`` add to ``tally`` while they pack, and call :meth:`check` for growing containers.
-    Threads may share an instance, because a ``Tally`` has a separate count for each thread. ``max_count`` and
-    ``is_for_bulky`` are settings, which a codec chooses when it creates its converters.
+    Threads may share an instance, because a ``Tally`` has a separate count for each thread.
+
+    A codec sets ``max_count`` and ``is_for_bulky`` when it creates its converters. They select one of three modes::
+
+        mode                 setting                      what packing does with a bulky value
+        unrestricted         neither is set               packs it like any other value
+        in the event loop    max_count < sys.maxsize      raises `Bulky`, so that a thread packs the value instead
+        in that thread       is_for_bulky                 packs it, and always measures it while it is written
 
     Args:
         max_bytes: the size limit of a message.
@@ -218,17 +224,21 @@ class MessageSizer:
             return cast(bytes, long_bytes(packed))
         if type(packed) is str and len(packed) > self.max_bytes:
             raise TooLarge
+
+        # Most messages only have what cbor2 knows, and end with this attempt.
         is_measured = self.tally.count >= _FEW or self.is_for_bulky
         try:
             return self._measure(packed) if is_measured else cbor2.dumps(packed)
         except cbor2.CBOREncodeError:  # The message may contain arrays, which is rare.
             parts = _write_with_arrays(packed, self.max_bytes if is_measured else sys.maxsize)
+
+        # The message is now in pieces that refer to the memory of its arrays. Joining the pieces copies the arrays.
         pieces, _ = parts.content
         has_arrays = len(pieces) > 1  # There is only one piece if `Encoded` was all that cbor2 did not know.
-        # Joining the pieces copies the arrays. That is only avoided for a long message with few values.
-        is_copied = may_change or not has_arrays or len(parts) <= LONG_MESSAGE or self.tally.count >= LARGE
-        # A message that is too large is not copied, because the caller only looks at its length.
-        return bytes(parts) if is_copied and len(parts) <= self.max_bytes else cast(bytes, parts)
+        # The pieces stay apart for a long message with few values, if it has arrays and they will not change.
+        wants_join = may_change or not has_arrays or len(parts) <= LONG_MESSAGE or self.tally.count >= LARGE
+        # They also stay apart if the message is too large, because the caller then only looks at its length.
+        return bytes(parts) if wants_join and len(parts) <= self.max_bytes else cast(bytes, parts)
 
     def size_of(self, packed: Any) -> int:
         """Return the size of a message, without copying its arrays.
@@ -267,18 +277,17 @@ class MessageSizer:
 
         Raises:
             TooLarge: these elements alone exceed the limit.
-            Bulky: they take more than ``BULKY_PART_BYTES``, and this sizer packs in the event loop, which is the case
-                if it has a ``max_count``.
+            Bulky: they take more than ``BULKY_PART_BYTES``, and this sizer packs in the event loop.
         """
         size = self.size_of(packed)
-        # In the event loop, a lower limit applies, above which the work moves to a thread.
-        most = self.max_bytes if self.max_count == sys.maxsize else min(self.max_bytes, BULKY_PART_BYTES)
-        if size > most:  # This only happens in the event loop, because `size_of` has enforced `max_bytes`.
+        # A sizer with a `max_count` packs in the event loop. Its limit is lower: above it, the work moves to a thread.
+        limit = self.max_bytes if self.max_count == sys.maxsize else min(self.max_bytes, BULKY_PART_BYTES)
+        if size > limit:  # This only happens in the event loop, because `size_of` has enforced `max_bytes`.
             raise Bulky
         # Measure again when the container would reach the limit at its present rate, but not before it has grown by a
         # quarter. So the measurements together take linear time. For example, if 1,000 values take a tenth of the
         # limit, the next measurement comes after 9,000 more.
-        growth = max(0.25, most / size - 1)
+        growth = max(0.25, limit / size - 1)
         return self.tally.count + int((self.tally.count - start) * growth)
 
     def check_plain(self, value: Any) -> None:
@@ -343,17 +352,9 @@ def _load_stream(data: bytes, trailer: Trailer | None, **options: Any) -> Any:
 # A reader consists of three functions, from the outside in:
 #
 # * `read` is the result. A short message without a trailer goes straight to `load`, and any other to `load_long`.
-#   Short means too short to be bulky. With `other_keys`, it means too short for more than `MAX_COLLISIONS` map entries,
-#   each of which takes at least two bytes.
 # * `load_long` takes the precautions: it counts the values of a bulky message, and checks the keys of long maps. It
 #   then calls `load`, or `_load_stream` with the same options (`load.keywords`).
 # * `load` is one call of cbor2 with the strict options.
-#
-# Besides `bytes`, `read` takes three forms of a long message. `ReceivedParts` is still in the pieces that arrived, a
-# `LongBody` is in one piece of memory, and `Spliced` is a request plus parts that the receiver has kept from earlier.
-# `cut_out` spares cbor2 from copying their long strings: `rest` has a tag in the place of each string, and `put_back`
-# has the decoder that turns such a tag into its string again. That works only once for each string, so only a message
-# from which nothing was cut out may be decoded twice (`may_repeat`).
 def reader(
     *,
     max_depth: int,
@@ -374,7 +375,9 @@ def reader(
         trailer: the second item to look for.
     """
     decoders = _WITH_ARRAYS if arrays else _DECODERS
-    short = 2 * MAX_COLLISIONS if other_keys else BULKY_BYTES  # The longest message that needs no precautions.
+    # A message up to this length needs no precautions, because it cannot be bulky. With `other_keys`, it must also be
+    # too short for more than `MAX_COLLISIONS` map entries, each of which takes at least two bytes.
+    max_short_bytes = 2 * MAX_COLLISIONS if other_keys else BULKY_BYTES
     load = functools.partial(
         cbor2.loads,
         max_depth=max_depth,
@@ -390,8 +393,13 @@ def reader(
         is_paced = is_bulky(data)
         if is_paced and has_more_values(data, max_values):
             raise TooManyValues(f"more than {max_values} values")
-        expected = trailer if trailer is not None and data.endswith(trailer.end) else None
-        function = functools.partial(_load_stream, trailer=expected, **load.keywords) if is_paced or expected else load
+        likely_trailer = trailer if trailer is not None and data.endswith(trailer.end) else None
+        # Only a stream lets other threads run, and only a stream can be read beyond the first item.
+        function = (
+            functools.partial(_load_stream, trailer=likely_trailer, **load.keywords)
+            if is_paced or likely_trailer
+            else load
+        )
         decode = functools.partial(function, data, **options)
         if other_keys and _LONG_MAP.search(data):  # The message may have a long map, whose keys could collide.
             # Most maps only have text keys, which need no check. So first decode with `strict_hashable_types`, which
@@ -408,11 +416,16 @@ def reader(
             if string is not None:
                 return string
             body = body.joined()
-        if type(body) is not bytes and isinstance(body, (LongBody, Spliced)):  # long messages; see typed_arrays.py
-            rest, put_back = body.cut_out(buffers=buffers)  # cbor2 would copy the long strings, so it gets placeholders
-            is_whole = len(rest) == len(body)  # A string that was cut out can be put back only once.
+        # A `LongBody` is a long message in one piece of memory; see typed_arrays.py. A `Spliced` is a request, plus
+        # parts that the receiver has kept from earlier.
+        if type(body) is not bytes and isinstance(body, (LongBody, Spliced)):
+            # cbor2 would copy the long strings. So it reads `rest`, which has a tag in the place of each such string.
+            # `put_back` has the decoder that turns the tag into its string again.
+            rest, put_back = body.cut_out(buffers=buffers)
+            # A string can be put back only once, so the message may only be decoded twice if nothing was cut out.
+            is_whole = len(rest) == len(body)
             return load_long(rest, may_repeat=is_whole, semantic_decoders={**decoders, **put_back})
-        is_simple = len(body) <= short and (trailer is None or body[-len(trailer.end) :] != trailer.end)
+        is_simple = len(body) <= max_short_bytes and (trailer is None or body[-len(trailer.end) :] != trailer.end)
         return load(body) if is_simple else load_long(bytes(body))
 
     return read

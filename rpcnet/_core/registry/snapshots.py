@@ -12,6 +12,15 @@ The rules of this file:
 * Events are applied in order. An event that is older than the known state of its node is ignored.
 * Calls go to alive nodes. Suspected nodes are used if no alive node matches, and failed or departed nodes never. A
   draining node advertises no services, so it is not a worker.
+
+Four methods select workers. A node is *ready* unless it says that it should get no calls (``readiness.py``). A
+preference narrows the choice only if some node is left::
+
+    method          starts from                                         then prefers, in this order
+    all_workers     the usable nodes that match service and selector    nothing
+    workers         all_workers                                         alive, not degraded
+    ready_workers   all_workers                                         alive, ready, not degraded (optional)
+    key_owners      all_workers, with recent suspects counted as alive  alive, ready
 """
 
 from __future__ import annotations
@@ -34,7 +43,11 @@ _MAX_REMEMBERED = 256
 _Entry: TypeAlias = tuple[NodeInfo, float | None]
 """A node, and the time at which it entered its state."""
 _Selections: TypeAlias = BoundedDict[tuple[str | None, Selector, bool | tuple[str, ...]], tuple[NodeInfo, ...]]
-"""Workers by service, selector, and either the flag ``degraded`` or the ids of the suspects that still count."""
+"""The cache that two methods share. Their keys cannot collide, because the third item has another type:
+
+* ``ready_workers`` uses ``(service, where, degraded)``.
+* ``key_owners`` uses ``(service, where, ids of the recent suspects)``.
+"""
 
 
 class RegistrySnapshot:
@@ -67,10 +80,11 @@ class RegistrySnapshot:
         self._by_name: Mapping[str, NodeInfo] | None = None
         self._by_service: Mapping[str, tuple[NodeInfo, ...]] | None = None
         self._suspects: list[tuple[str, float]] | None = None
+        """The id of each suspect, and the time at which it became suspect."""
         self._selected: BoundedDict[tuple[str | None, Selector], tuple[NodeInfo, ...]] = BoundedDict(_MAX_REMEMBERED)
         """The results of :meth:`workers`."""
         self._ready: _Selections | None = None
-        """The results of :meth:`ready_workers` and of :meth:`key_owners`, whose keys differ in their third item."""
+        """The results of :meth:`ready_workers` and of :meth:`key_owners`."""
 
     def __repr__(self) -> str:
         states = ", ".join(f"{node.name}={node.state.value}" for node in self.nodes)
@@ -159,8 +173,8 @@ class RegistrySnapshot:
     def ready_workers(self, service: str | None, where: Selector, *, degraded: bool = False) -> tuple[NodeInfo, ...]:
         """Return the nodes that a balanced call may go to: like :meth:`workers`, but preferring nodes that are ready.
 
-        A node is *ready* unless it says that it should get no calls (``readiness.py``). With ``degraded``, degraded
-        nodes count like the others.
+        A node is *ready* unless it says that it should get no calls (``readiness.py``). If ``degraded`` is true,
+        degraded nodes count like the others.
         """
         if self._ready is None:
             self._ready = BoundedDict(_MAX_REMEMBERED)
@@ -176,8 +190,8 @@ class RegistrySnapshot:
     def key_owners(self, service: str, where: Selector, suspected_after: float) -> tuple[NodeInfo, ...]:
         """Return the nodes among which the keys of a service are divided.
 
-        A key's state is on its owner, so keys do not leave a node for a short stall. The result therefore has the ready
-        workers, including the degraded ones, and the ones that have only become suspect after ``suspected_after``.
+        A key's state is on its owner, so keys do not leave a node for a short stall. A ready worker therefore stays an
+        owner while it is degraded, or a *recent suspect*: a node that became suspect after ``suspected_after``.
         """
         ready = self.ready_workers(service, where, degraded=True)
         if self._suspects is None:
