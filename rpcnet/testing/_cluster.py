@@ -390,6 +390,18 @@ class SimulatedCluster(Processes, NetworkFaults):
             self._n_schedules -= 1
 
     # --- waiting
+    #
+    # A node from `start` is a member while it runs. A running program has these stages, which its `Process` records:
+    #
+    #   stage                               sign                                what `converged` does
+    #   it has opened no port yet           `may_open_node`                     waits; at the timeout, gives up on it
+    #   it had a node before its restart    `owes_node`, and `member` is None   waits for the new node to join
+    #   its first node is joining           `nodes`, and `member` is None       waits for that node to join
+    #   its first node has joined           `member` is that node               checks the view of that node
+    #   it is only a server or a client     none of these                       ignores it
+    #
+    # `_programs_without_port` finds the first row, and `_joining` the next two. A restarted program begins in both of
+    # the first two rows if it had a node.
 
     async def converged(self, *, within: float = 30.0) -> None:
         """Wait until every running node sees exactly the running nodes as alive. A checkpoint.
@@ -420,11 +432,11 @@ class SimulatedCluster(Processes, NetworkFaults):
         non_members = self._programs_without_port()
         for node in non_members:
             node.environment.process.may_open_node = False
-        # If all views agree, and the wait was only for these programs, the cluster counts as converged. If there were
-        # no such programs, the wait was for the nodes. They have missed the deadline, even if their views agree by now.
-        views = "\n".join(self._disagreements())
-        if views or not non_members:
-            raise AssertionError(f"not converged within {within} virtual seconds:\n{views}")
+        disagreements = "\n".join(self._disagreements())
+        if non_members and not disagreements:
+            return  # The wait was only for these programs, so the cluster counts as converged.
+        # The wait was for the nodes. They have missed the deadline, even if their views agree by now.
+        raise AssertionError(f"not converged within {within} virtual seconds:\n{disagreements}")
 
     async def _await_proofs(self) -> None:
         """Wait until the nodes that have just found their quorum become writable.
@@ -448,8 +460,6 @@ class SimulatedCluster(Processes, NetworkFaults):
         joining = []
         for node in self.running:
             process = node.environment.process
-            # `member` is None until the program's first node has joined. Such a node is to be expected if the program
-            # has begun to open it (`nodes`), or if the program had a node before its restart (`owes_node`).
             if node.program and process.member is None and (process.nodes or process.owes_node):
                 joining.append(node)
         return joining
@@ -474,15 +484,14 @@ class SimulatedCluster(Processes, NetworkFaults):
         members = [node for node in self.running if node.program is None or node.environment.process.member]
         # Programs may form several clusters, which differ in the cluster name of their security settings. Without
         # programs, all nodes count as one cluster, whatever their security settings.
-        # `clusters` has one dict of nodes for each cluster name, and `expected[node]` is that same dict, not a copy.
-        # So a node that the loop adds later is also expected by the members that the loop has already passed.
         has_programs = any(node.program for node in members)
         clusters: dict[str, dict[str, str]] = {}
         expected = {}
         for node in members:
             security = node.node._assembly._security if has_programs else None  # noqa: SLF001 - not public
-            expected[node] = clusters.setdefault(security.cluster if security else "", {})
-            expected[node][node.node.id] = node.name
+            own_cluster = clusters.setdefault(security.cluster if security else "", {})
+            expected[node] = own_cluster  # This is not a copy, so it also gets the nodes that the loop adds later.
+            own_cluster[node.node.id] = node.name
             if not node.program:
                 continue
             # A program may have opened further nodes. Their views are not checked, but the others must see them.
@@ -560,7 +569,7 @@ class ActiveFaults:
         self._settings: dict[Hashable, _Setting] = {}
         self._numbers = count()
         self._cuts: dict[bool, dict[SimulatedNode, list[SimulatedNode]]] = {True: {}, False: {}}
-        """The links that :meth:`cut` will cut (under True) and repair (under False): destinations by source."""
+        """The links to cut (under True) and to repair (under False), as destinations by source; see :meth:`cut`."""
 
     def begin(self, fault: Pause | BusyLoop | Lag | ClockDrift, node: SimulatedNode) -> End:
         """Begin a fault of a node, and return the function that ends it.
@@ -640,7 +649,10 @@ class ActiveFaults:
         value: Any = True,
         strength: Callable[[Any], Any] = lambda value: value,
     ) -> End:
-        """Begin a fault that changes a field of :class:`LinkSettings`. With more fields, the value is a tuple."""
+        """Begin a fault that changes a field of :class:`LinkSettings`; see ``_begin`` for the other arguments.
+
+        With ``more_fields``, the setting consists of several fields, and ``value`` is a tuple with one item for each.
+        """
         network = source.environment.network
 
         def read() -> Any:
@@ -736,9 +748,9 @@ class _Player:
         self._nodes = cluster.nodes
         self._begun = trio.current_time()
         self._steps: list[tuple[float, bool, int, int, Step]] = []
-        """A heap of (time, False for the end of a fault, index of the fault, sequence number, step)."""
+        """The steps to come, as a heap; see ``_plan`` for their order."""
         self._n_steps = 0
-        self._lasting: dict[int, list[End]] = {}
+        self._ends_by_fault: dict[int, list[End]] = {}
         """The functions that end each active fault, by the index of the fault."""
         self._gone: dict[SimulatedNode, None] = {}
         """The nodes that had a ``HostGone``, and must not restart."""
@@ -761,18 +773,20 @@ class _Player:
                 self._active.cut()  # Apply the cuts and repairs of links that the step has collected.
             await trio.sleep_until(self._begun + self._schedule.end)
         finally:
-            for index in list(self._lasting):
+            for index in list(self._ends_by_fault):
                 self._end_now(index)
             self._active.cut()
 
     def _plan(self, at: float, index: int, step: Step, *, is_end: bool = False) -> None:
         """Schedule a step of a fault."""
         self._n_steps += 1
-        heapq.heappush(self._steps, (at, not is_end, index, self._n_steps, step))  # False sorts first, so ends do.
+        # Steps are sorted by time, then with ends first, then by the index of their fault, then as they were planned.
+        comes_after_ends = not is_end
+        heapq.heappush(self._steps, (at, comes_after_ends, index, self._n_steps, step))
 
     def _plan_end(self, index: int, at: float, ends: list[End]) -> None:
         """Schedule the end of a fault that has just begun."""
-        self._lasting.setdefault(index, []).extend(ends)
+        self._ends_by_fault.setdefault(index, []).extend(ends)
         self._plan(at, index, partial(self._end, index), is_end=True)
 
     async def _end(self, index: int) -> None:
@@ -780,7 +794,7 @@ class _Player:
         self._end_now(index)
 
     def _end_now(self, index: int) -> None:
-        for end in self._lasting.pop(index, ()):
+        for end in self._ends_by_fault.pop(index, ()):
             end()
 
     # --- faults
@@ -796,7 +810,7 @@ class _Player:
             case BusyLoop():
                 await self._block_loop(index, fault, fault.at)
             case Pause() | Lag() | ClockDrift():
-                if not self._is_down(nodes[fault.node], fault):
+                if not self._skip_if_down(nodes[fault.node], fault):
                     self._plan_end(index, end_of(fault), [self._active.begin(fault, nodes[fault.node])])
             case Partition():
                 self._plan_end(index, end_of(fault), self._begin_partition(fault))
@@ -816,7 +830,7 @@ class _Player:
     async def _block_loop(self, index: int, fault: BusyLoop, at: float) -> None:
         """Pause a node for ``fault.hold`` seconds, and schedule the next such pause."""
         node = self._nodes[fault.node]
-        if at < end_of(fault) and not self._is_down(node, fault):
+        if at < end_of(fault) and not self._skip_if_down(node, fault):
             until = min(at + fault.hold, end_of(fault))
             self._plan_end(index, until, [self._active.begin(fault, node)])
             next_at = until + fault.rest
@@ -831,7 +845,7 @@ class _Player:
             self._plan(at, index, partial(self._restart_one, self._nodes[number], fault, at))
 
     async def _restart_one(self, node: SimulatedNode, fault: Restart, at: float) -> None:
-        if not self._is_down(node, fault):
+        if not self._skip_if_down(node, fault):
             await self._end_node(node, self._cluster.kill)
             self._nursery.start_soon(self._start_again, node, at + fault.down)
 
@@ -844,7 +858,7 @@ class _Player:
         """
         if isinstance(fault, HostGone):
             self._gone[node] = None
-        if self._is_down(node, fault):
+        if self._skip_if_down(node, fault):
             return
         match fault:
             case HostGone():
@@ -859,8 +873,8 @@ class _Player:
             case UpdateTags():
                 self._nursery.start_soon(self._update_tags, node, fault)
 
-    def _is_down(self, node: SimulatedNode, fault: ClusterFault) -> bool:
-        """Return whether a node is down; if so, record in the trace that the fault has no effect."""
+    def _skip_if_down(self, node: SimulatedNode, fault: ClusterFault) -> bool:
+        """If the node is down, record in the trace that the fault has no effect, and return True."""
         if node.ended.is_set():
             self._note(node, f"is down, so this has no effect: {fault}")
         return node.ended.is_set()

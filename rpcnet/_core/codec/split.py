@@ -122,17 +122,19 @@ class SplitConversions(Conversions):
         """Create the usual conversion. If the values can be pieces, let its functions write and accept wrappers."""
         conversion = super()._make(described)
         plan = self._planner.without_constraints(described)
-        # Sending. A value is tried as a piece, except in these cases:
-        # * It is a scalar, or a union. Each member of a union gets its own call of this method.
-        # * `may_not_encode`: its plan has a part that the native codec does not support, or an array. The elements of
-        #   an array in a piece would not count towards the limit on the size of a message in cbor.py.
-        # If the native codec declines an unusual value anyway, `_whole` packs that value entirely in Python, without
-        # trying the smaller pieces inside it.
-        if described.form not in (*_SCALARS, Form.UNION) and not self._planner.may_not_encode(plan):
+
+        # Sending. A scalar is not worth a piece. A union is left to its members, each of which comes here by itself.
+        has_form_of_piece = described.form not in (*_SCALARS, Form.UNION)
+        # `may_not_encode` rules out a plan with a part that the native codec does not support. It also rules out
+        # arrays, because inside a piece their elements would not count towards the size limit in cbor.py.
+        if has_form_of_piece and not self._planner.may_not_encode(plan):
+            # The native codec may still decline an unusual value. `_whole` then packs that value entirely in Python,
+            # without trying the smaller pieces inside it.
             conversion = attrs.evolve(
                 conversion, pack=self._or_encoded(self._whole.without_constraints(described).pack, plan)
             )
-        # Receiving: `SplitPlanner` asks `_is_decoded` too, so a `Decoded` only arrives where it is expected.
+
+        # Receiving. `SplitPlanner` creates a `Decoded` under this same condition, so each is unwrapped here.
         return (
             attrs.evolve(conversion, unpack=_or_decoded(conversion.unpack))
             if _is_decoded(plan, self._planner)
@@ -171,7 +173,10 @@ def _or_decoded(unpack: Unpack) -> Unpack:
 
 
 def _is_decoded(plan: Plan, planner: Planner) -> bool:
-    """Return whether the values of a plan arrive as ``Decoded``. Plain scalars do not, as they need no conversion."""
+    """Return whether the values of a plan arrive as ``Decoded``.
+
+    They do if they need a conversion, which plain scalars and their unions do not, and the native codec can do it.
+    """
     members = [member.plan for member in plan.members] if isinstance(plan, plans.Union) else [plan]
     return not all(isinstance(member, plans.Plain) for member in members) and not planner.cannot_decode(plan)
 
@@ -179,7 +184,11 @@ def _is_decoded(plan: Plan, planner: Planner) -> bool:
 class SplitPlanner:
     """Creates the plans with which the native codec reads a message into packed data with pieces.
 
-    Outside the pieces, these plans only accept data for which cbor2 would give the same result.
+    The plan for an annotation is of one of two kinds:
+
+    * A piece has the usual plan from ``planner``, which finishes the value. The value is then wrapped in ``Decoded``.
+    * Anything else has a plan from ``_packed``, which does the job of cbor2. It only accepts data for which cbor2 would
+      give the same result. For the ``Order`` above, it returns a dict, which the Python codec then unpacks.
 
     Args:
         planner: plans the pieces.
@@ -194,7 +203,7 @@ class SplitPlanner:
         """Return the plan for an annotation. The Python codec checks its outermost constraints."""
         described = describe(annotation)
         if may_be_piece and _is_decoded(plan := self._planner.without_constraints(described), self._planner):
-            return plans.Checked(plan, Decoded)  # The "check" wraps the finished value.
+            return plans.Checked(plan, Decoded)  # `Checked` replaces the value with the result of a function.
         # These classes are sent as another type, so they have the plan of that type.
         if described.form is Form.CUSTOM or (described.form is Form.CLASS and is_root_model(described.type)):
             return self.of(_root(described), may_be_piece=may_be_piece)

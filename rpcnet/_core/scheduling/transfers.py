@@ -65,7 +65,23 @@ class Sent(NamedTuple):
 
 @attrs.define(eq=False)
 class Throughput:
-    """How fast the peer acknowledges what one end of a connection sends. Measurements fade in about a second."""
+    """How fast the peer acknowledges what one end of a connection sends. Measurements fade in about a second.
+
+    A link has three conditions, which can overlap::
+
+        condition   meaning                                      recorded by      in
+        busy        a large message is on its way                add, update      busy_since, busy_at
+        slow        it has been busy for more than a moment      update           slow_at
+        congested   the rest of a result needs over a moment     seconds_for      _congested_at
+
+    The rate is only measured while the link is busy. ``slow_at`` is for the uploads of a caller (:class:`UploadTurns`),
+    and congestion is for the results of a node.
+
+    Positions count the bytes of the whole connection. While a large message is on its way, they are in this order::
+
+        _acknowledged              _end                    _acknowledged + _unsent
+        |-------- queued ----------|---- small messages ----|
+    """
 
     rate: float = math.inf
     """The bytes per second while large messages are on their way; infinite until that is known."""
@@ -151,13 +167,16 @@ class Throughput:
         return 1 + int(bytes_soon / size)
 
     def seconds_for(self, last: Sent, more: int, now: float) -> float:
-        """Return for how long results will keep the link busy, in seconds beyond a moment.
+        """Record whether the link is congested, and return for how long results will keep it busy.
 
-        These are the rest of the ``last`` result, and the results of ``more`` jobs that are running or have an offer,
-        which are assumed to have the same size. The time is negative if all of them take less than a moment.
+        Args:
+            last: the latest result, of which a part may still be queued.
+            more: how many jobs are running or have an offer. Their results are assumed to be as large as ``last``.
+            now: the current time.
 
-        The time is 0 unless the link has been *congested* in the last second: the rest of a result needed more than a
-        moment. This method is also the place that notices and records congestion.
+        Returns:
+            0 if the link has not been congested in the last second. Otherwise the seconds that all these results need,
+            minus a moment. That can be negative.
         """
         queued = max(min(last.end - self._acknowledged, self.queued), 0)
         if queued > _MOMENT * self.rate:
@@ -248,6 +267,17 @@ class Path:
 
     A full link has a queue, which delays every packet. A node answers a caller's new *demand* for slots immediately,
     with an offer. So if that answer comes as quickly as ever during uploads, the node is not behind the full link.
+
+    :meth:`on_offer` times the first answer to each demand, and concludes::
+
+        answer                                       conclusion
+        quick                                        the route was clear when the demand was sent (`_clear_at`)
+        quick, within `_RECOVERY` of a queue         no proof, because the queue may only have drained for a while
+        late                                         the route no longer counts as clear
+        late, twice or more in a row                 the same, and the route has a queue (`_queue_seen_at`)
+        late, during an upload to this very node     none, because that upload may have caused the delay
+
+    :meth:`passes` then asks whether the route was clear after the other uploads had filled their link.
     """
 
     usual: Distance = attrs.field(factory=Distance)
@@ -256,11 +286,10 @@ class Path:
     _asked_at: dict[int, float | None] = attrs.field(factory=dict)
     """When the demand for each method began; None once the node has answered it."""
     _clear_at: float = -math.inf
-    """When the route last proved free of queues: the time of the latest demand that was answered as quickly as usual.
-    A late answer resets it."""
+    """When the route last proved clear; minus infinity if it does not count as clear."""
     _late: int = 0
     """How many answers in a row were late."""
-    _queued_at: float = -math.inf
+    _queue_seen_at: float = -math.inf
     """When the route last showed a queue, by several late answers in a row."""
 
     def on_demand(self, method: int, wanted: int, now: float) -> None:
@@ -277,17 +306,17 @@ class Path:
         self._asked_at[method] = None
         # The offer may answer an earlier demand, and seem too quick. So at least half a round trip is counted.
         seconds = max(now - asked_at, round_trip / 2)
-        if self.usual.record(seconds, now):
+        is_quick = self.usual.record(seconds, now)
+        if is_quick:
             self._late = 0
-            # A quick answer soon after a queue proves nothing, because the queue may only have drained for a while.
-            if now > self._queued_at + _RECOVERY:
+            if now > self._queue_seen_at + _RECOVERY:
                 self._clear_at = asked_at
         elif unsent <= SMALL_BYTES:  # Otherwise an upload to this very node may have caused the delay.
             self._clear_at = -math.inf
             self._late += 1
             self.late_at = now
             if self._late > 1:  # A single late answer may only mean that a process has paused.
-                self._queued_at = now
+                self._queue_seen_at = now
 
     def passes(self, since: float) -> bool:
         """Return whether this route avoids the link that other uploads are filling. They began at the time ``since``.
@@ -317,11 +346,16 @@ class Link(Protocol):
 class UploadTurns:
     """Decides which uploads of one caller wait for others, because they may share a slow link.
 
-    * The link counts as slow once an upload has taken longer than a moment, and until a second passes without uploads.
-    * On a slow link, a job waits while the uploads to other nodes need over an eighth of its remaining time.
-    * An upload cannot be taken back, so some caution is needed even before the link has proved slow. A job with seconds
-      to spare does not join a burst that would be too much for a thin link, unless the link has been measured to be
-      faster. A job with less time only waits once the link has proved slow.
+    Each :class:`Link` is the connection with one node. The *shared link* is the part of the network that these
+    connections may have in common. A *burst* is a series of uploads, which ends when a second passes without any.
+
+    A job waits while the uploads to other nodes need over an eighth of its remaining time. It never waits if its route
+    avoids the shared link. How fast the shared link is taken to be depends on the stage of the burst:
+
+    1. Nothing has proved slow yet. An upload cannot be taken back, so the shared link is assumed to be thin, unless a
+       connection has been measured to be faster. Only jobs with at least ``_TIME_TO_SPARE`` seconds wait.
+    2. An upload has taken longer than a moment (``_is_slow``). For the rest of the burst, the measured rate of all
+       connections together applies, and any job may have to wait.
     """
 
     def __init__(self) -> None:
@@ -341,7 +375,7 @@ class UploadTurns:
         if size <= SMALL_BYTES:
             return True
         recent = self._recent(now)
-        if not recent:
+        if not recent:  # A new burst begins.
             self._busy_since = now
             self._is_slow = False
         self._is_slow |= any(throughput.slow_at > self._busy_since for throughput, _ in recent.values())
@@ -363,9 +397,10 @@ class UploadTurns:
             if bytes_ahead * busy_seconds > recent_bytes * seconds / 8:
                 return False  # The uploads ahead need more than an eighth of the job's time.
         elif seconds >= _TIME_TO_SPARE and not is_on_other_route:
-            # Nothing has proved slow. Assume a thin link, unless one has been measured to be faster.
+            # Nothing has proved slow. Assume a thin link, unless a connection has been measured to be faster.
             rates = [throughput.rate for throughput, _ in recent.values() if throughput.rate != math.inf]
-            if bytes_ahead > max([_THIN_RATE, *rates]) * seconds / 8:
+            assumed_rate = max([_THIN_RATE, *rates])
+            if bytes_ahead > assumed_rate * seconds / 8:
                 return False
         self._latest[link] = size, now
         return True
