@@ -30,7 +30,17 @@ The *lead* belongs to one call at a time, and passes through these states (see :
     collecting   a call     None         the leader takes its batch and runs it, or leaves and passes the lead on
     running      a call     its batch    the batch ends or steps aside, and the lead is passed on
 
-A batch that is aside is in ``_aside``. Its leader still waits for it, but does not have the lead until it returns.
+A batch that is aside is in ``_aside``. The call that took this batch, its ``members[0]``, still waits for the batch,
+but gives up the lead until the batch returns.
+
+Each *call* is a :class:`_Member`, and passes through these states::
+
+    state        in _waiting    member.batch    member.woken is set when
+    queued       yes            None            the call gets the lead, or ``hand_back`` refuses it
+    in a batch   no             its batch       the batch has ended
+    gone         no             None
+
+``_take`` moves a call from the queue into a batch. ``_leave`` removes a call from either, in whatever way it ends.
 """
 
 from __future__ import annotations
@@ -191,7 +201,7 @@ class Batcher:
         self._returning: dict[_Batch, trio.Event] = {}
         """The batches that are aside and want to go on, each with the event that lets it."""
         self._collecting = trio.CancelScope()
-        """Surrounds the leader's wait for more calls."""
+        """Surrounds the leader's wait for more calls. Each wait gets a new scope; changing an old one has no effect."""
         self._meter = BatchMeter()
         self._drain = drain
         self._durations = Durations()
@@ -203,14 +213,13 @@ class Batcher:
 
     @property
     def owners(self) -> list[IncomingCall]:
-        """The leaders that cannot end even if cancelled, because their batch serves other calls or is aside.
+        """The calls that cannot end even if cancelled, because a batch runs in their child task.
 
+        These are the first call of each batch that is aside, and of the running batch if other calls wait for it.
         A worker process reports these calls to its node, which then gives them more time to stop after a cancellation.
         """
         batches = list(self._aside.values())
         batch = self._running
-        # The batch goes on while any call but the leader, `members[0]`, still waits for it. The leader's task is the
-        # parent of the batch's task, and so cannot end before the batch does.
         if batch is not None and any(member.batch is batch for member in batch.members[1:]):
             batches.append(batch)
         return [owned.members[0].call for owned in batches]
@@ -269,8 +278,8 @@ class Batcher:
         if member.outcome is None:  # the call has expired, or its batch was cancelled
             await trio.lowlevel.checkpoint()  # raises if its caller has cancelled it
             raise DeadlineExceeded("the deadline passed before the batch had ended")
-        # Give this call its own copy of the handler's error. But a refusal from `overloaded`, which is the call's
-        # `final_error`, must not be copied: only that very object tells the caller that the call never ran.
+        # Give this call its own copy of the handler's error. A refusal is not copied: `overloaded` has stored it as the
+        # call's `final_error`, and only that very object tells the caller that the call never ran.
         if isinstance(member.outcome, Failed) and member.outcome.error is not member.call.final_error:
             note_failure()  # Saves the call's context variables, for logging the error later.
             # A shared error would collect the frames, and so the variables, of the middleware of other callers.

@@ -176,8 +176,11 @@ class _ModelConversions(Conversions):
     def _validated(self, packed: Any, described: Annotation, seen: frozenset[str]) -> Any:
         """Create an object from packed data, giving its validators the ``seen`` fields as JSON data.
 
-        If seen fields contain inner models, the validators then run again with those models as objects. That run only
-        serves to find a skipped check, and its result is discarded.
+        If seen fields contain inner models, which are dicts in JSON data, one of two things may follow:
+
+        * The data is accepted. With ``tries_objects``, the validators run again with the inner models as objects. That
+          run only serves to find a skipped check, and its result is discarded.
+        * The only validator fails because it expects objects. Validation starts again, with those fields as objects.
         """
         nested = seen & self._with_classes(described)  # the seen fields that contain inner models
         read = self._reader(described).read
@@ -219,10 +222,11 @@ class _ModelConversions(Conversions):
         return self.of(annotation).unpack(packed, None)
 
     def _data(self, annotation: Any, packed: Any) -> Any:
-        """Return the JSON data for a packed value, with the names of fields, and ``[name, value]`` in unions.
+        """Return the JSON data for a packed value.
 
-        A value that has two forms becomes a ``Text``. Data of the wrong shape falls through to ``_scalar``, where the
-        ordinary codec raises its usual error.
+        An object becomes a dict with the names of its fields as keys, a member of a tagged union becomes
+        ``[tag, value]``, and a scalar that has two forms becomes a ``Text``. Data of the wrong shape falls through to
+        ``_scalar``, where the ordinary codec raises its usual error.
         """
         described = describe(annotation)
         form = described.form
@@ -329,15 +333,18 @@ class InputConversions(_ModelConversions):
 
     def __init__(self, max_depth: int, max_bytes: int, *, tries_objects: bool = True) -> None:
         super().__init__(max_depth, max_bytes, tries_objects=tries_objects)
-        # `of` converts a value two more times. If it used this object for that, each level of a recursive class could
-        # double the work.
+        # Besides the usual conversion, `of` needs a value as JSON data and as an unvalidated object. A separate object
+        # provides both. If this object did, each level of a recursive class could double the work.
         simple = _ModelConversions(max_depth, max_bytes, tries_objects=False)
         self._as_data = simple._data  # noqa: SLF001 - of this file
         self._as_object = simple._value  # noqa: SLF001 - of this file
         self._checking_reader = functools.cache(_checking_reader)
 
     def of(self, annotation: Any) -> Conversion:
-        """Return a conversion that runs the validators in the annotation itself with objects, and with JSON data."""
+        """Return the conversion for an annotation, which runs the annotation's own validators twice.
+
+        For ``Annotated[User, BeforeValidator(check)]``, ``check`` first gets a ``User``, and then a dict.
+        """
         usual = super().of(annotation)
         if not _is_checked_as_data(annotation) or (reader := self._checking_reader(annotation)) is None:
             return usual

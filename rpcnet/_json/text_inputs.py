@@ -10,17 +10,23 @@ silently skips its check. Another validator may work only for the text. rpcnet c
 expects, so it tries both. One validation is a *run*, and the *outcome* of a run is an object or an exception.
 ``model_inputs.py`` prepares the data, with a :class:`Text` for each value that has two forms.
 
-The rules of this file:
+There are three kinds of runs, in this order:
 
-* The first run uses the text, as FastAPI would. If a validator cannot read the text of some type at all, the values
-  of that type are given as objects from then on.
-* Then the values of each other type are tried as objects. If a validator refuses or changes an object whose text it has
-  accepted, it has a check for objects, and the outcome of that run is used.
-* A validator that only takes text fails on every object, so its failure says nothing about the value. A control run
-  with a meaningless ``object()`` in place of the value tells the two cases apart. Inner models are replaced by an
-  ``_Unknown`` instead, which can still be iterated, as a model can.
-* Inner models also have two forms, and are given as dicts. If validators would refuse or change a value only when the
-  inner model is an object, the request is refused.
+1. The *text run* gets the text, as in FastAPI. If a validator cannot read the text of some type at all, the values of
+   that type are given as objects from then on.
+2. An *object run* gets the values of one further type as objects. If it refuses or changes an object whose text was
+   accepted, the validator may have a check for objects. But the validator may also just not understand objects.
+3. A *control run* tells these two cases apart. It gets a meaningless ``object()`` in place of each value::
+
+       the object run   the control run                    conclusion
+       fails            gives the same kinds of errors     no check: the validator refuses any object
+       fails            lacks one of these kinds           a check: the error of the object run is raised
+       changes a value  fails on the meaningless object    a check: the result of the object run is used
+       changes a value  replaces the meaningless object    no check: the validator replaces anything but text
+
+:func:`read_in_both_forms` makes these runs for scalars, such as dates. :func:`check_inner_objects` makes similar runs
+for inner models, whose JSON form is a dict, with two differences. If it finds a check for objects, it refuses the
+request. And its control run gets an ``_Unknown`` for each model, which can still be iterated, as a model can.
 """
 
 from __future__ import annotations
@@ -184,9 +190,9 @@ def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str
     # If stand-ins give the same result as the objects, the change does not depend on what the objects contain.
     if not changed or not differing_paths(with_objects, run(_unknown(objects))):
         return
-    # The change may be no check at all. Suppose that the inner model's validator multiplies a price by 100, and that an
-    # outer validator calls `model_dump()` on objects. The price of an object is then multiplied a second time. Dicts
-    # that are made from the validated objects give the same result in that case, and no check has been skipped.
+    # The change may also come from validating an inner model twice. Suppose that its validator multiplies a price by
+    # 100, and that an outer validator calls `model_dump()` on objects, so that the price is multiplied again. A last
+    # run gets dicts that are made from the validated objects. If it agrees with the object run, no check was skipped.
     if any(place.was_sent for place in differences(with_objects, run(_as_dicts(objects)), sent)):
         raise SkippedCheck(
             f'validators change {changed[0].field!r:.40} in an object, but not in a dict; use the mode "after"'
@@ -238,9 +244,9 @@ def _has_check_for_objects(
     if isinstance(with_objects, Exception):
         return _refuses_values(with_objects, run, dict.fromkeys(objects, object()))
 
-    # Find the values that came through unchanged as text, but not as objects. For example, a validator may move early
-    # `date` objects to the year 2000. The two results then differ at that place, and the result with text
-    # (`place.first`) still has the date that was sent. Values are compared by their `str`.
+    # Find the values that only the object run has changed: the two results differ there, and the result of the text run
+    # (`place.first`) still has the value that was sent. For example, a validator may move early `date` objects to the
+    # year 2000. Values are compared by their `str`.
     differing = {place.path: str(place.first) for place in differences(with_text, with_objects)}
     if not differing:
         return False

@@ -173,8 +173,8 @@ def _all_fit(annotation: Any, values: list[Any]) -> bool:
         else:
             classes += (float, int) if part.type is float else runtime_types(member)  # An int is accepted as a float.
 
-    # Most values are accepted by their class alone. Remove those classes from `kinds`, and keep the values of the other
-    # classes in `remaining`. A subclass is accepted too, except that a bool does not count as an int.
+    # Most values are accepted by their class alone. A subclass is accepted too, except that a bool does not count as an
+    # int. The values of all other classes are `remaining`.
     kinds = set(map(type, values))
     kinds -= {kind for kind in kinds if (kind in classes if kind is bool else issubclass(kind, tuple(classes)))}
     remaining = [value for value in values if type(value) in kinds] if kinds else []
@@ -284,8 +284,8 @@ def root_of(described: Annotation) -> Any:
     """Return the annotation of the value that a pydantic ``RootModel`` or a registered class is sent as."""
     if described.form is Form.CUSTOM:
         return described.arguments[0]
-    # The root may be a union that contains the class itself. `fields_of` then calls this function while it examines the
-    # union, and calling `fields_of` again would never end. `_adapting` has the classes for which it is running.
+    # If the root is a union that contains the class itself, `fields_of` calls this function while it examines that
+    # union. Calling `fields_of` again would never end, so the declared annotation is returned in that case.
     root = class_fields(described.type)["root"].annotation
     return root if described in _adapting.get() else fields_of(described)["root"].annotation
 
@@ -325,15 +325,24 @@ def runtime_types(annotation: Any) -> tuple[type, ...]:
 #    * The *library types* are classes of other libraries that rpcnet converts: data frames and the like, the scalars
 #      of numpy and pandas, and protobuf messages.
 #    * The *recent* types are those that 0.4.0 could not send: the library types, and arrays of text.
-#    * 0.5.0 can send frames, but neither scalars nor messages. 0.9.0 still leaves messages out of unions.
+#
+#        version   what it leaves out of unions   the functions that stay compatible with it
+#        0.4.0     all recent types               `_partial_if_recent`, `_has_own_conversion`, `older_annotation`
+#        0.5.0     library scalars and messages   `_also_unusable_types`
+#        0.9.0     messages                       `_has_message_beside_other_type`
+#
+#    `_with_released_unions` has one step for each of these versions.
 #
 # A *plain class* is a class with fields that is not one of pydantic's, such as a dataclass. If such a class loses an
 # unknown type, its field gets the flag `is_partial`. A pydantic class that contains the plain class then delegates it,
 # because pydantic may be able to write that type.
 #
-# The functions below call `without_opaque(annotation, predicate)`, which removes the types that the predicate selects
-# from all unions. They call its result `rest`. If nothing was removed, `rest` is the same object as the annotation. If
-# nothing is left, `rest` is `OPAQUE`.
+# The functions below call `without_opaque(annotation, predicate)`. Despite its name, it removes whichever types the
+# predicate selects from all unions, and not only opaque types. Its result is always called `rest`:
+#
+#     rest is annotation   nothing was removed
+#     rest is OPAQUE       nothing is left
+#     anything else        the narrowed annotation
 
 _FIELDS: weakref.WeakKeyDictionary[type, dict[str, Field]] = weakref.WeakKeyDictionary()
 """The cache of :func:`class_fields`."""
@@ -480,8 +489,8 @@ def older_annotation(owner: Annotation, field: Field) -> Any:
             return type(None)
         return Any if field.is_optional and _is_pydantic(owner) else None
     if _is_pydantic(owner):
-        # The field may contain plain classes that 0.4.0 cannot send. The recursive call asks that of each inner field
-        # that is opaque for 0.4.0. For such a field, a result of None can only mean that 0.4.0 cannot send it.
+        # 0.4.0 delegates the field if it contains a plain class that 0.4.0 cannot send. That is a class with an inner
+        # field of which nothing is left, and for which the branch above has no remedy, and so returns None.
         plain_classes = (part for part in _outside_models(rest) if part.form is Form.CLASS and not _is_pydantic(part))
         for part in plain_classes:
             for inner in fields_of(part).values():
@@ -528,7 +537,8 @@ def _has_message_beside_other_type(annotation: Any) -> bool:
 def _with_released_unions(field: Field) -> Field:
     """Narrow a field that has library types in its unions, if released versions send it without those types.
 
-    Each of the three steps removes some types on trial, and keeps the result if a released version does the same.
+    There are three steps, for 0.9.0, 0.5.0 and 0.4.0. Each step removes the library types that its version leaves out.
+    The field is only narrowed to that result if some type remains, and under the condition that the step explains.
     """
 
     def count_tags(annotation: Any) -> int:
@@ -544,7 +554,8 @@ def _with_released_unions(field: Field) -> Field:
             field = _narrowed(field, rest)
         rest = without_opaque(field.annotation, lambda part: is_library_scalar(part) or is_message_type(part))
         if rest is not field.annotation and rest is not OPAQUE and _without_recent(rest) is not rest:
-            # `DataFrame | np.float64` becomes `DataFrame`. 0.5.0 sends frames, but not scalars or protobuf messages.
+            # `DataFrame | np.float64` becomes `DataFrame`. What remains has a recent type, such as a frame. 0.5.0 sends
+            # that type, but not scalars or protobuf messages.
             field = _narrowed(field, rest)
         rest = without_opaque(field.annotation, is_library_type)
         if rest not in (field.annotation, OPAQUE, type(None)) and count_tags(rest) < count_tags(field.annotation):
@@ -592,11 +603,14 @@ def _may_hold_other_types(owner: Annotation, field: Field) -> bool:
 
 
 def _also_unusable_types(field: Field, is_left_out: Callable[[Any], bool]) -> Callable[[Any], bool]:
-    """Return a predicate for ``without_opaque`` that selects what ``is_left_out`` selects, and possibly more.
+    """Return a predicate that tells ``without_opaque`` which types to remove from a field.
 
-    A library scalar or a protobuf message can make a field unusable, for example if it cannot be told apart from
-    another member of its union. 0.5.0 left these types out, and could send the field. So the predicate selects them
-    too, if the field cannot be sent as it is.
+    The predicate selects:
+
+    * Each type that ``is_left_out`` selects.
+    * Each library scalar and protobuf message, but only if the field cannot be sent as it is. Such a type can make a
+      field unusable, for example if it cannot be told apart from another member of its union. 0.5.0 left these types
+      out, and could send the field.
     """
 
     def is_unusable(annotation: Any) -> bool:

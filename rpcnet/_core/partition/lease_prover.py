@@ -25,6 +25,13 @@ The rules of this file:
 * A node *knocks* at lost witnesses: it sends them empty datagrams. If a host reports that the port is closed, the
   witness is dead, and its answer is no longer needed.
 
+A lease passes through these steps:
+
+1. ``_follow_owners`` sets ``wants_lease``, once the proof is getting old and the owner has answered since.
+2. ``begin_request`` stores a :class:`_Claim` in ``_requested``, while the application's ``acquire`` runs.
+3. If the request succeeds, ``end_request`` moves the claim to ``_granted``. A failure also ends any earlier grant.
+4. In each ``step``, ``_extend_lease`` advances ``leased_until`` as far as the grant and the owner's answers allow.
+
 The base class has these members, which this file uses:
 
 * ``_duration``: the seconds for which a proof is valid, 20 by default.
@@ -102,7 +109,7 @@ class LeaseProver(Prover):
         self._granted: _Claim | None = None
         """The latest request, if it has succeeded and not expired."""
         self._owners: dict[str, float] = {}
-        """The time of the latest answer of the current owner, and of the owners in the two claims above, by id."""
+        """When each owner last answered, by id. It has the current owner, and the owners in the two claims above."""
         self._asked_around_at = NEVER
         """When :meth:`_ask_around` last asked a member."""
         self._knocked_at: dict[str, float] = {}
