@@ -131,7 +131,7 @@ class _Batch:
     scope: trio.CancelScope
     context: None = None
     """Required of a ``ServedCall``. A batch has no caller and no metadata."""
-    left: int = 0
+    n_gone: int = 0
     """How many of its calls have left, and so no longer wait for it."""
 
     @property
@@ -295,7 +295,8 @@ class Batcher:
         if self._timeout != math.inf:
             with trio.move_on_after(self._timeout):
                 await member.woken.wait()
-            if member in self._waiting and self._leader is not member:
+            has_timed_out = member in self._waiting and self._leader is not member
+            if has_timed_out:
                 why = f"the call entered no batch within {self._timeout:g} s (queue_timeout)"
                 raise overloaded(member.call, f"{self._method.full_name} is full: {why}")
         if not member.woken.is_set():  # There is no timeout, or it has passed while the call's batch is running.
@@ -360,8 +361,8 @@ class Batcher:
         batch = member.batch
         member.batch = None
         if batch is not None:
-            batch.left += 1
-            if batch.left == len(batch.members):
+            batch.n_gone += 1
+            if batch.n_gone == len(batch.members):
                 batch.scope.cancel("all calls of the batch have ended")
 
     async def _lead(self, leader: _Member) -> None:

@@ -148,14 +148,15 @@ class _ModelConversions(Conversions):
 
     def __init__(self, max_depth: int, max_bytes: int, *, tries_objects: bool = True) -> None:
         super().__init__(max_depth, max_bytes)
-        self._for_data = type(self)(max_depth, max_bytes, tries_objects=False) if tries_objects else self
+        self._tries_objects = tries_objects
+        self._inside_seen = type(self)(max_depth, max_bytes, tries_objects=False) if tries_objects else self
         """The conversions for the values inside a seen field. They never try inner models as objects.
 
         A seen field is converted twice, to JSON data and to objects. If each of these conversions did the same for the
         models inside it, each level of a recursive class would double the work.
         """
+        # These caches belong to this object. `OnceConversions` replaces some of the functions.
         self._adapter = functools.cache(lambda described: adapter_of(described.type))
-        # These caches, like the one above, belong to this object. `OnceConversions` replaces some of the functions.
         self._converters = functools.cache(self._field_converters)
         self._reader = functools.cache(_reader)
         self._seen = functools.cache(fields_seen_as_input)
@@ -186,8 +187,7 @@ class _ModelConversions(Conversions):
         read = self._reader(described).read
         # Validators may modify their input. With inner models, `packed` is needed again, so this step gets a copy.
         data = self._class_input(copied_data(packed) if nested else packed, described, seen)
-        # `_for_data` is a second object only if the constructor has got `tries_objects=True`.
-        tries_objects = nested and self._for_data is not self
+        tries_objects = nested and self._tries_objects
         if tries_objects:
             read = isolated(read, data)  # Each run gets its own copies, because validators may modify their input.
         try:
@@ -195,7 +195,7 @@ class _ModelConversions(Conversions):
             if tries_objects and (objects := self._fields_as_objects(packed, described, nested)):
                 check_inner_objects(read, data, objects, result)  # This raises `SkippedCheck`.
         except Mismatch as mismatch:
-            if nested and _needs_object(mismatch.__cause__) and _has_one_validator(described.type):
+            if nested and _shows_object_was_expected(mismatch.__cause__) and _has_one_validator(described.type):
                 # The only validator has read an attribute of a dict, as in `data["owner"].name`, so it was written for
                 # objects. Start again, with the inner models as objects.
                 return self._validated(packed, described, seen - nested)
@@ -315,7 +315,7 @@ class _ModelConversions(Conversions):
         encoders = encoders_of(described.type) if has_validator(described.type) else {}
 
         def converter(name: str, annotation: Any) -> _Convert:
-            conversions = self._for_data if seen and name in seen else self
+            conversions = self._inside_seen if seen and name in seen else self
             # If the field has a `delegate`, rpcnet leaves its conversion to pydantic, so there is nothing to undo.
             if name in encoders and not fields_of(described)[name].delegate:
                 # pydantic decodes the input of this field, as for Base64Str, so the value must be encoded again.
@@ -360,7 +360,7 @@ class InputConversions(_ModelConversions):
                 # the value, as by trimming `user.name` if it gets a `User`, `checked_result` chooses the first result.
                 return checked_result(reader.read(filled(data, {})), with_objects, unvalidated)
             except Mismatch as mismatch:
-                if not _needs_object(mismatch.__cause__):
+                if not _shows_object_was_expected(mismatch.__cause__):
                     raise
                 return with_objects  # A validator was written for objects, so only the first run counts.
 
@@ -424,7 +424,7 @@ def _checking_reader(annotation: Any, *, once: bool = False) -> PydanticReader |
     return None
 
 
-def _needs_object(error: BaseException | None) -> bool:
+def _shows_object_was_expected(error: BaseException | None) -> bool:
     """Return whether an error shows that a validator expected an object: it read an attribute that JSON data lacks."""
     if not isinstance(error, AttributeError) or type(error.obj) not in (dict, str, int):
         return False

@@ -188,7 +188,8 @@ def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str
         if place.was_sent and place.changes() == (False, True)  # changed only in the second of the two runs
     ]
     # If stand-ins give the same result as the objects, the change does not depend on what the objects contain.
-    if not changed or not differing_paths(with_objects, run(_unknown(objects))):
+    depends_on_content = changed and differing_paths(with_objects, run(_unknown(objects)))
+    if not depends_on_content:
         return
     # The change may also come from validating an inner model twice. Suppose that its validator multiplies a price by
     # 100, and that an outer validator calls `model_dump()` on objects, so that the price is multiplied again. A last
@@ -247,10 +248,10 @@ def _has_check_for_objects(
     # Find the values that only the object run has changed: the two results differ there, and the result of the text run
     # (`place.first`) still has the value that was sent. For example, a validator may move early `date` objects to the
     # year 2000. Values are compared by their `str`.
-    differing = {place.path: str(place.first) for place in differences(with_text, with_objects)}
-    if not differing:
+    text_run_values = {place.path: str(place.first) for place in differences(with_text, with_objects)}
+    if not text_run_values:
         return False
-    changed = set(differing.values()).intersection(map(str, objects.values()))
+    changed = set(text_run_values.values()).intersection(map(str, objects.values()))
     if not changed:
         return False
 
@@ -261,12 +262,14 @@ def _has_check_for_objects(
     meaningless = {text: object() for text, value in objects.items() if str(value) in changed}
     error = _cause(run(meaningless))
     refused_ids = {id(detail["input"]) for detail in error_details(error)}
-    if not isinstance(error, LOOKUP_ERRORS) and not refused_ids.issuperset(map(id, meaningless.values())):
+    is_real_check = isinstance(error, LOOKUP_ERRORS) or refused_ids.issuperset(map(id, meaningless.values()))
+    if not is_real_check:
         return False
 
     # Other values may only differ if they differ in every run, as timestamps do.
-    other_paths = {path for path, shown in differing.items() if shown not in changed}
-    if other_paths - differing_paths(with_text, run({})):
+    other_paths = {path for path, shown in text_run_values.items() if shown not in changed}
+    unstable_paths = differing_paths(with_text, run({}))
+    if other_paths - unstable_paths:
         raise Mismatch('validators give one result for text and another for objects; use the mode "after"')
     return True
 
@@ -282,7 +285,9 @@ def _refuses_values(error: Exception, run: Callable[[dict[Any, Any]], Any], mean
         return False
     if isinstance(run({}), Exception):  # Any repeated run fails, for example because a token is only valid once.
         return False
-    return not error_types(_cause(error)) <= error_types(_cause(run(meaningless)))
+    object_run_errors = error_types(_cause(error))
+    control_run_errors = error_types(_cause(run(meaningless)))
+    return not object_run_errors <= control_run_errors
 
 
 def _cannot_read(result: Any) -> bool:
