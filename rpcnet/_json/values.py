@@ -310,7 +310,11 @@ class Values:
         raise InvalidInput(f"expected {show(kind)}, got {_JSON_TYPES.get(type(value), 'a number')}")
 
     def _may_show_secret(self, value: Any, kind: TypeSchema) -> bool:
-        """Return whether the error for a value may quote a secret. Errors quote scalars, and keys in their paths."""
+        """Return whether the error for a value may quote a secret.
+
+        An error quotes a scalar, and its path quotes the keys of dicts. It never quotes a whole list or object, whose
+        parts are checked when they are converted.
+        """
         if kind.secret or (kind.type == "dict" and kind.items[0].secret):
             return True
         return self._has_secrets and type(value) not in (list, dict) and self._contains_secret(kind)
@@ -327,9 +331,9 @@ class Values:
                     seen.add(part.name)
                     waiting += self._field_types[part.name].values()
                     waiting += filter(None, [self._side.named(part).extra])
-            # The loop stops before it pops a secret type, so `waiting` is only empty if there is no secret. The entry
-            # also holds `kind`, which keeps that object alive, so that no other object gets its id.
-            self._with_secret[id(kind)] = kind, bool(waiting)
+            has_found_secret = bool(waiting)  # The loop only leaves types in the list if it has stopped at a secret.
+            # The entry keeps `kind` alive, so that no other object gets its id.
+            self._with_secret[id(kind)] = kind, has_found_secret
         return self._with_secret[id(kind)][1]
 
     def _message_from_json(self, value: Any, kind: TypeSchema) -> bytes:
@@ -369,7 +373,10 @@ class Values:
         # Unknown fields are only accepted by a class with extra fields. `UNSET_KEY` is never accepted: under that key,
         # the codec lists the fields of a pydantic model that were never set.
         are_allowed = fields.keys() <= types.keys() or (extra and UNSET_KEY not in fields)
-        if not are_allowed or not self._required[kind.name] <= fields.keys():
+        if not are_allowed:
+            raise self._wrong_fields(fields, kind)
+        has_required_fields = self._required[kind.name] <= fields.keys()
+        if not has_required_fields:
             raise self._wrong_fields(fields, kind)
         converted = {}
         name = ""
@@ -393,10 +400,11 @@ class Values:
         return InvalidInput(f"{kind.name} needs the field {name!r}: {show(types[name])}")
 
     def _by_name(self, value: Any, kind: TypeSchema) -> dict[str, Any]:
-        """Return the fields of an object by their names. The input may use aliases, or be an array, if its class does.
+        """Return the fields of an object by their names, for a class that has other JSON forms (``classes``).
 
-        A msgspec struct may have its own tag, which is a ``(key, value)`` that names the class inside the object. That
-        tag is checked, and left out of the result.
+        Depending on the class, the input may use aliases, or be a list of the fields in their order. A msgspec struct
+        may also have a *struct tag*: an entry such as ``"type": "Circle"`` inside the object, which is unrelated to the
+        tag of a union. The struct tag is checked, and left out of the result.
         """
         forms = self._classes[kind.name]
         tag_key, tag_value = forms.tag or (None, None)
@@ -424,7 +432,7 @@ class Values:
         return fields
 
     def _is_named_by(self, value: Any, kind: TypeSchema) -> bool:
-        """Return whether an object says that it has this class: by msgspec's tag, or by at least one literal field."""
+        """Return whether an object names this class: by its struct tag, or by literal fields that all match."""
         if kind.type != "class" or type(value) is not dict:
             return False
         forms = self._classes.get(kind.name, JsonClass())
@@ -466,7 +474,19 @@ class Values:
         raise InvalidInput(f"expected {show(kind)}, a sum of {', '.join(names)}, got {_got(value)}")
 
     def _union_from_json(self, value: Any, kind: TypeSchema) -> Any:
-        """Convert the value of a union. If the union has tags, the result is ``[tag, converted value]``."""
+        """Convert the value of a union. If the union has tags, the result is ``[tag, converted value]``.
+
+        In a union with tags, the first of these steps that applies chooses the member:
+
+        1. The input is ``[tag, value]``, and so names the member.
+        2. Only one member accepts the input.
+        3. The input is a list or an object, and the union is *overlapping*: some members have the same Python class, as
+           in ``list[int] | list[float]``. The first member that accepts the input normally wins.
+        4. Only one of the accepting members has the exact JSON type of the input. For a person, this step only applies
+           to a number such as ``2.0``.
+
+        If no step applies, the input is invalid.
+        """
         if self._attempts is None and type(value) in (list, dict):
             # This is the outermost union, so start a cache for `_outcome`. Other threads may use this `Values` too, so
             # the conversion continues in a copy of it, which has the cache.
@@ -479,24 +499,25 @@ class Values:
         match value:
             case None if "" in kind.tags:  # None is the only member that has no tag.
                 return None
-            case [str() as tag, inner] if tag in members and not self._is_own_array(value, members[tag]):
+            case [str() as tag, inner] if tag in members and not self._is_struct_as_list(value, members[tag]):
                 return [tag, _at("[1]", self._from_json, inner, members[tag])]
 
-        # The value has no tag, so find the members that accept it. `fitting` has the converted value for each tag.
-        # `_attempt` returns a list with that value, or an empty list, so the inner loop only serves as a filter.
-        fitting = {tag: converted for tag, member in members.items() for converted in self._attempt(value, member)}
+        # Step 2: the input has no tag, so find the members that accept it.
+        fitting: dict[str, Any] = {}  # the converted value, by the tag of the member
+        for tag, member in members.items():
+            if accepted := self._attempt(value, member):
+                fitting[tag] = accepted[0]
 
-        # If several members accept it, try to choose one.
+        # Step 3.
         if kind.format == "overlapping" and type(value) in (list, dict) and len(fitting) > 1:
-            # The members have the same Python class, as in `list[int] | list[float]`, and the first one normally wins.
-            # But that member may change the value, by rounding a number or reading a string as base64. So prefer a
+            # The first member may change the value, by rounding a number or reading a string as base64. So prefer a
             # member that leaves the value unchanged, provided that it has the same field names as the first.
             first = next(iter(fitting))
             alike = (tag for tag in fitting if self._keys(members[tag]) == self._keys(members[first]))
             best = next((tag for tag in alike if fitting[tag] == value), first)
             return [best, fitting[best]]
-        # Prefer the member of the exact JSON type: `str` for a string, `int` for `2`, and `float` for `2.0`. Input from
-        # a person only gets this preference for a number such as `2.0`. Otherwise the person must add the tag.
+
+        # Step 4: the exact type is `str` for a string, `int` for `2`, and `float` for `2.0`.
         if len(fitting) > 1 and (self._for_programs or _is_whole(value)):
             exact_type = _EXACT.get(type(value))
             exact = {tag: converted for tag, converted in fitting.items() if members[tag].exact_type == exact_type}
@@ -515,18 +536,23 @@ class Values:
         ((tag, converted),) = fitting.items()
         return [tag, converted]
 
-    def _is_own_array(self, pair: list[Any], kind: TypeSchema) -> bool:
-        """Return whether what looks like ``[name, value]`` is really a msgspec struct written as ``[tag, field]``."""
+    def _is_struct_as_list(self, pair: list[Any], kind: TypeSchema) -> bool:
+        """Return whether what looks like a union's ``[tag, value]`` is a msgspec struct, as ``[struct tag, field]``."""
         forms = self._classes.get(kind.name)
-        is_alike = forms is not None and forms.is_array and forms.tag is not None and forms.tag[1] == pair[0]
-        # If the second element is a valid object of the class, the pair is [name, value] after all.
-        return is_alike and not (type(pair[1]) is dict and self._attempt(pair[1], kind))
+        if forms is None or not forms.is_array or forms.tag is None:
+            return False
+        _, struct_tag = forms.tag
+        if struct_tag != pair[0]:
+            return False
+        # Both readings are possible. If the second element is a valid object of the class, the union's reading wins.
+        holds_whole_object = type(pair[1]) is dict and self._attempt(pair[1], kind)
+        return not holds_whole_object
 
     def _first_that_fits(self, value: Any, kind: TypeSchema) -> Any:
         """Convert the value of a union without tags, by the strictest member that accepts the value."""
         for member in sorted(kind.items, key=lambda member: _looseness(member, value)):
-            if converted := self._attempt(value, member):
-                return converted[0]
+            if accepted := self._attempt(value, member):
+                return accepted[0]
         self._blame(value, kind.items)  # This may raise a more exact error than the next line.
         raise _wrong_type(value, kind)
 
@@ -550,8 +576,9 @@ class Values:
                 raise InvalidInput(problem, path)
 
     def _attempt(self, value: Any, kind: TypeSchema) -> list[Any]:
-        """Return a list with the converted value, or an empty list if the value does not fit."""
-        return self._outcome(value, kind)[1]  # The middle item of an outcome is that list.
+        """Return ``[converted value]``, or ``[]`` if the value does not fit. A list, because the value may be None."""
+        _, accepted, _ = self._outcome(value, kind)
+        return accepted
 
     def _outcome(self, value: Any, kind: TypeSchema) -> tuple[Any, list[Any], tuple[str, ...]]:
         """Try to convert a value. Return ``(value, [converted], ())``, or else ``(value, [], (problem, path))``.
@@ -712,7 +739,10 @@ def _of_type(wanted: type, value: Any, kind: TypeSchema) -> Any:
 
 
 def _is_whole(value: Any) -> bool:
-    """Return whether a number with a point or an exponent is an integer that a float holds exactly."""
+    """Return whether a value is a number such as ``2.0`` or ``1e3``: an integer that a float holds exactly.
+
+    An ``int`` gives False. Only numbers with a point or an exponent count, which :func:`read_json` makes Decimals.
+    """
     return isinstance(value, decimal.Decimal) and -(1 << 53) <= value <= 1 << 53 and value == int(value)
 
 
@@ -774,9 +804,11 @@ def _array(value: Any, kind: TypeSchema, *, rounds: bool) -> Any:
 
     # Try the dtype that numpy has inferred, if it is allowed, and then the allowed dtypes from the widest down.
     # `kind.elements` names the allowed dtypes, and is empty if all are allowed. `ELEMENTS` has those that are not text.
-    numeric = [name for name in kind.elements or ("int64", "uint64", "float64") if name in ELEMENTS]
+    candidates = kind.elements or ("int64", "uint64", "float64")
+    numeric = [name for name in candidates if name in ELEMENTS]
     dtypes = sorted(numeric, key=lambda name: -numpy.dtype(name).itemsize)
-    if inferred in (numeric if kind.elements else ELEMENTS):
+    allowed = numeric if kind.elements else ELEMENTS
+    if inferred in allowed:
         dtypes.insert(0, inferred)
     for dtype in dtypes:
         raising_on_overflow = numpy.errstate(all="raise", under="ignore")

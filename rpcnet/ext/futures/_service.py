@@ -1,9 +1,17 @@
 """The service that runs tasks in the worker processes of an executor. No other service unpickles what it is sent.
 
 A *task* is one call of the user's function, and a *chunk* is the tasks that arrive in one RPC call. They come from the
-*script*, the program that owns the executor; see ``_dispatcher.py``. For each chunk, the worker unpacks the message,
-runs the initializer if it has not yet, finds the function, and then loads and runs one task after the other. A
-:class:`Stage` says how far it has got, so that the script knows what an exception means.
+*script*, the program that owns the executor; see ``_dispatcher.py``. A :class:`Stage` says how far the worker has got
+with a chunk, so that the script knows what an exception means.
+
+A chunk goes through these steps. An exception skips to step 5, and becomes the outcome of the current task:
+
+1. ``_RunningChunk.open`` unpacks the tasks and their :class:`Limits`.
+2. ``Tasks._initialize`` runs the initializer, unless it has already succeeded in this process.
+3. ``Tasks._function`` finds the *source* of the function, from which each task loads the function.
+4. ``_RunningChunk.run`` loads and runs each task, and pickles its result. The result also goes to the *journal*, a file
+   that survives a crash of this process, before the next task starts.
+5. ``_RunningChunk.reply`` packs the outcomes and a :class:`Reply`.
 
 The rules of this file:
 
@@ -80,8 +88,11 @@ class Limits(NamedTuple):
     may_repeat: bool = False
     """Whether a task that fails may get a second run on another host."""
     supplements: Sequence[tuple[int, ...] | None] = ()
-    """For each task: its *supplement*, or None. A function may come with further pickles, which have classes that only
-    some arguments need. A supplement lists the positions of those pickles that the task must load."""
+    """For each task: its *supplement*, or None.
+
+    A function may come with extra pickles, for classes that only the arguments of some tasks need. The supplement of a
+    task lists the positions of the extra pickles that this task must load.
+    """
 
 
 class Stage(enum.Enum):
@@ -184,8 +195,9 @@ class Tasks:
             chunk.stage = Stage.INITIALIZING
             initializer.run()
             after = copy_context().items()
-            # Keep the variables that the initializer has set or changed. `self` is only a default that equals no value.
-            self._initialized_variables = {key: value for key, value in after if before.get(key, self) is not value}
+            # Keep the variables that the initializer has set or changed.
+            unset = object()
+            self._initialized_variables = {key: value for key, value in after if before.get(key, unset) is not value}
         # Each RPC call starts with a new context, so the initializer's variables must be set again for every chunk.
         for variable, value in self._initialized_variables.items():
             variable.set(value)
@@ -249,9 +261,9 @@ class _RunningChunk:
         for task, supplement in zip_longest(self._tasks, self.limits.supplements):
             result = copy_context().run(self._run_task, function, task, supplement)
             room -= result.size
-            is_last = task is self._tasks[-1] or room <= 0 or time.perf_counter() >= until
+            ends_chunk = task is self._tasks[-1] or room <= 0 or time.perf_counter() >= until
             # The journal must have this result before the next task starts. If writing it fails, the chunk ends here.
-            if is_last or not self._journal.append(result):
+            if ends_chunk or not self._journal.append(result):
                 self._results.append(result)
                 return
             self._results.append(result.captured())  # Copy its arrays, because the next task may change them.
@@ -303,8 +315,8 @@ class _RunningChunk:
         finally:
             self._journal.stop_clock()
             self._run_seconds += time.perf_counter() - loaded
-            # A cache lasts from task to task, unless its entries depend on this task. `dropped` names the functions
-            # whose cache does not last, if that deserves a warning.
+            # A cache is kept for the next task, unless its entries depend on this task. `end` returns the names of the
+            # functions whose lost cache deserves a warning.
             dropped = () if caches is None else caches.end()
             if watch is not None:
                 self._reports += watch.reports() + [Refilled(f"the cache of {name}()") for name in dropped]
@@ -316,15 +328,15 @@ class _RunningChunk:
         with suppress(Exception):  # the class may be frozen
             if self.stage.value:
                 error.add_note(self.stage.value)
-            # `layout.current` is only set in a worker on a host from `hosts=`, where the objects of a
-            # `multiprocessing.Manager` do not work. `MOVE` advises moving code from the script into a module.
-            if layout.current is not None and is_from_manager_proxy(error):
-                error.add_note(LOCAL_MANAGERS)
+            is_on_other_host = layout.current is not None  # that is, on a host from `hosts=`
+            if is_on_other_host and is_from_manager_proxy(error):
+                error.add_note(LOCAL_MANAGERS)  # The objects of a `multiprocessing.Manager` do not work there.
             elif self.stage in LOADING and not isinstance(error, (ImportError, OSError, MemoryError)):
-                error.add_note(MOVE)
+                error.add_note(MOVE)  # This advises moving code from the script into a module.
             if self.stage is Stage.RUNNING:
+                # Unpickling creates a class with an empty body, which breaks a metaclass that reads the body.
                 explain_empty_bodies(error)
-            if isinstance(error, ModuleNotFoundError) and layout.current is not None:
+            if isinstance(error, ModuleNotFoundError) and is_on_other_host:
                 error.add_note(INSTALL)
         failure, pickled = failure_of(error, self._pickler)
         self._failed = self.stage, failure
