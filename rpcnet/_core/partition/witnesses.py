@@ -54,7 +54,10 @@ _NAMED_FOR = 0.5  # seconds for which all askers get the same names, because cho
 
 @attrs.define(eq=False)
 class Witness:
-    """A witness that is a member. All times are this node's Trio time."""
+    """A witness that is a member. All times are this node's Trio time.
+
+    An answer is dated by its question, and not by its arrival.
+    """
 
     boot_id: int
     known_since: float
@@ -123,7 +126,10 @@ class Witnesses(abc.ABC):
 
     @abc.abstractmethod
     def count(self, proven_at: float) -> float:
-        """Return the latest time since which a quorum has answered, or ``proven_at`` if that is later."""
+        """Return the new time of the proof, given its previous time ``proven_at``. The time never goes back.
+
+        The result is the latest time since which a quorum has answered.
+        """
 
     @property
     @abc.abstractmethod
@@ -153,9 +159,10 @@ class StaticWitnesses(Witnesses):
     def count(self, proven_at: float) -> float:
         answered = [witness for witness in self.present.values() if witness.answered_at > proven_at]
         times = sorted((witness.answered_at for witness in answered), reverse=True)
-        # The n-th most recent answer gives the best possible time. If some of the witnesses were not yet known at that
-        # time, earlier times are tried; `dict.fromkeys` skips duplicates. For example, with n = 2, A has answered at 10
-        # and B at 8, which proves the time 8. But if A has only been known since 9, the two answers prove nothing.
+        # A witness vouches for the times from `known_since` to `answered_at`, and the proof is the latest time for
+        # which n witnesses vouch. For example, with n = 2, A has answered at 10 and B at 8, which proves the time 8.
+        # But if A has only been known since 9, the two answers prove nothing.
+        # No time after the n-th most recent answer can qualify, so start there. `dict.fromkeys` skips duplicates.
         for time in dict.fromkeys(times[self._needed - 1 :]):
             if sum(witness.known_since <= time <= witness.answered_at for witness in answered) >= self._needed:
                 return time
@@ -172,6 +179,22 @@ class StaticWitnesses(Witnesses):
 
 class LeaseWitnesses(Witnesses):
     """The witnesses of ``LeaseQuorum``.
+
+    A witness is either in ``present`` or in ``lost``, and moves as follows:
+
+    ======= ======= ======================================================= ==================
+    from    to      when                                                    method
+    ======= ======= ======================================================= ==================
+    any     present the node is alive or suspected                          :meth:`update`
+    present lost    the node has failed                                     :meth:`update`
+    present neither the node has left, or is known to be dead               :meth:`update`
+    neither lost    another node names it                                   :meth:`learn`
+    lost    neither the node has left, or is known to be dead               :meth:`drop_ended`
+    lost    neither another node names it as dead                           :meth:`learn`
+    lost    neither it has been lost for long, and this node may write      :meth:`forget`
+    ======= ======= ======================================================= ==================
+
+    ``_dead`` is not a third state of a witness. It holds the evidence for "known to be dead".
 
     Args:
         lost: the lost witnesses of the previous prover, if the prover's task has been restarted.
@@ -243,9 +266,8 @@ class LeaseWitnesses(Witnesses):
         member = self._roster().get(node_id)
         if member is None or member.record.boot_id < boot_id:
             return False  # This node knows nothing about that process.
-        # The record is about that process or a later one of the same node. If the record's process has left or died,
-        # the process in question has ended too. A later process that merely runs does not count here; `update` drops
-        # the lost witness when that process becomes a member.
+        # The record has the same boot id or a later one. In both cases, the end of the record's process implies the end
+        # of the process with `boot_id`. If a later process is running, `update` drops the lost witness instead.
         return member.record.state is NodeState.LEFT or self._dead.get(node_id) == member.record.boot_id
 
     def _add_lost(self, node_id: str, witness: LostWitness) -> None:
@@ -282,9 +304,9 @@ class LeaseWitnesses(Witnesses):
         deaths = list(self._dead.items())[-_MAX_NAMED_DEAD:]
         named = [NamedWitness(node_id, boot_id, 0.0, is_dead=True) for node_id, boot_id in deaths]
         named += [NamedWitness(node_id, lost.boot_id, now - lost.since) for node_id, lost in self.lost.items()]
-        # Some members must be named too: a new node does not accept the records of members that are suspect, or that
-        # nobody has heard of for long, so it would not know them. The key sorts suspect members first, because False is
-        # less than True, and then the members that have been silent for longest.
+        # Doubtful members must be named too. A new node does not learn of them through gossip, because it rejects the
+        # record of a member that is suspect or has long been silent.
+        # Suspect members sort first (False is less than True), and then the members that have been silent for longest.
         doubtful = heapq.nsmallest(
             MAX_NAMED,
             (member for member in self._roster().members() if member.record.is_present),

@@ -7,6 +7,19 @@ these itself. It works on aioquic's own state, so it can hand over at any point.
 The terms are those of RFC 9000. A packet is *ack-eliciting* if it has to be acknowledged, and a *space* holds the state
 of the sent and received packets. Packets after the handshake are called *1-RTT*, and have a *short header*.
 
+A datagram passes through these methods, and may go to the inherited code at each step:
+
+====================== ================================================== ==========================================
+method                 what it does                                       what it leaves to the inherited code
+====================== ================================================== ==========================================
+``receive_datagram``   calls ``_establish`` until the fast path can begin every datagram until then
+``_receive_fast``      checks the header, and decrypts the packet         the whole datagram, by returning False
+``_take_frames``       reads one frame after the other                    the frames from the first unusual one on
+``_take_stream_frame`` appends bytes to a stream                          that frame and the rest, by returning None
+====================== ================================================== ==========================================
+
+Whichever code has read the frames, ``_receive_fast`` ends with ``_record``, which schedules the acknowledgement.
+
 The rules of this file:
 
 * The fast path is for datagrams with a short header and the current connection id, on the current, validated network
@@ -60,10 +73,14 @@ _OFFSET = 0x04
 _ACK_DELAY = 0.008
 """Seconds that an acknowledgement waits for data; the peer allows for 25 ms (RFC 9000, 18.2)."""
 _OUT_OF_ORDER_BYTES = 32 << 20
-"""How many bytes may be buffered behind gaps, or four windows if that is more. A peer never has so much in flight."""
+"""How many bytes may be buffered behind gaps in streams. A peer never has so much in flight.
+
+If four times the connection's flow-control window is more, that is the limit instead.
+"""
 _MAX_UNANSWERED = 8
 """After this many packets, the acknowledgement waits no longer."""
-_LEAST_SEALED = 4 + 16  # The longest packet number, and the sample for header protection after it.
+_LEAST_SEALED = 4 + 16
+"""How many bytes must follow the connection id: the longest packet number, and the sample for header protection."""
 _SPIN_BIT = 0x20  # RFC 9000, 17.4
 
 
@@ -139,14 +156,16 @@ class ReceivingConnection(QuicConnection):
         return self._state is QuicConnectionState.CONNECTED and not self._close_pending
 
     def _establish(self) -> Established | None:
-        """Return the state for the fast paths; None until the handshake is confirmed and all its keys are gone.
+        """Return the state for the fast paths, or None unless all of these conditions hold.
 
-        This drops the keys for early data if aioquic has kept them. A connection with a QUIC log never gets the fast
-        paths, which do not write that log.
+        * The handshake is confirmed, and its two spaces have been discarded.
+        * The 1-RTT keys are valid in both directions.
+        * The keys for early data (0-RTT) are gone. If aioquic has kept them for too long, this method drops them.
+        * The connection has no QUIC log, because the fast paths do not write that log.
         """
         if not self._handshake_confirmed or self._quic_logger is not None:
             return None
-        pair = self._cryptos[_ONE_RTT]
+        one_rtt = self._cryptos[_ONE_RTT]
         zero_rtt = self._cryptos[tls.Epoch.ZERO_RTT]
         handshake_spaces = (self._spaces[tls.Epoch.INITIAL], self._spaces[tls.Epoch.HANDSHAKE])
         for keys in (zero_rtt.recv, zero_rtt.send):
@@ -155,7 +174,7 @@ class ReceivingConnection(QuicConnection):
                 keys.teardown()
         if (
             not all(space.discarded for space in handshake_spaces)
-            or not (pair.recv.is_valid() and pair.send.is_valid())
+            or not (one_rtt.recv.is_valid() and one_rtt.send.is_valid())
             or zero_rtt.recv.is_valid()
             or zero_rtt.send.is_valid()
         ):
@@ -169,12 +188,12 @@ class ReceivingConnection(QuicConnection):
         if self._remote_max_idle_timeout is not None:
             idle_timeout = min(idle_timeout, self._remote_max_idle_timeout)
         tickets = self._crypto_streams[_ONE_RTT].sender
-        return Established(space, PacketKeys(pair), tickets, loss, received, idle_timeout)
+        return Established(space, PacketKeys(one_rtt), tickets, loss, received, idle_timeout)
 
     def _discard_finished(self) -> None:
         """Remove streams that have ended; each allows the peer to open another (RFC 9000, 4.6)."""
         for stream_id in self._table.remove_finished():
-            # The lowest bit is 1 if the server opened the stream, and the server is the peer if this side is a client.
+            # Clients open the even ids, and servers the odd ids. So an odd id is the peer's if this side is the client.
             is_opened_by_peer = (stream_id & 1) == self._is_client
             if is_opened_by_peer:
                 self._stream_limit(stream_id).value += 1
@@ -316,6 +335,9 @@ class ReceivingConnection(QuicConnection):
         """Process a STREAM frame that simply continues its stream, and return the position after the frame.
 
         For any other STREAM frame, return None without taking its data. Its stream may have been opened by then.
+
+        The frame's data is ``frames[position:after]`` in the packet, and has the offsets from ``start`` to ``stop`` in
+        its stream.
         """
         # Read the header of the frame: the stream id, and optionally the offset and the length.
         try:
@@ -338,20 +360,21 @@ class ReceivingConnection(QuicConnection):
             return None
         receiver = stream.receiver
         stop = start + after - position  # The offset in the stream after this frame.
-        grown = stop - receiver.highest_offset  # How much flow-control credit the frame uses.
-        limit = self._local_max_data  # The credit of the whole connection.
+        new_bytes = stop - receiver.highest_offset  # Only bytes beyond all earlier frames use flow-control credit.
+        connection_credit = self._local_max_data
         if receiver.is_finished or receiver._final_size is not None:
             return None  # The end of the stream has already arrived.
-        # `_buffer_start` is the offset of the next byte to deliver, and `_buffer` has the bytes behind a gap.
-        if start != receiver._buffer_start or receiver._buffer or grown != after - position:
+        # The frame must begin at the next byte to deliver (`_buffer_start`), no bytes may wait behind a gap
+        # (`_buffer`), and all bytes of the frame must be new.
+        if start != receiver._buffer_start or receiver._buffer or new_bytes != after - position:
             return None  # This frame or an earlier one is out of order.
-        if stop > stream.max_stream_data_local or limit.used + grown > limit.value:
+        if stop > stream.max_stream_data_local or connection_credit.used + new_bytes > connection_credit.value:
             return None  # The peer has exceeded its credit.
 
         # Use up the credit, and deliver the bytes.
-        limit.used += grown
+        connection_credit.used += new_bytes
         if GRANTS_BY_DELIVERY:  # From 1.8 on, aioquic grants new credit for the bytes that it has delivered.
-            self._local_max_data_consumed += grown
+            self._local_max_data_consumed += new_bytes
         self._append(stream, receiver, frames[position:after], stop, ends=bool(kind & _FIN))
         return after
 
@@ -378,7 +401,8 @@ class ReceivingConnection(QuicConnection):
         """Return the stream of a frame, opening it if allowed; None if the inherited code has to report an error."""
         stream = self._streams.get(stream_id)
         if stream is None:
-            if (stream_id & 1) != self._is_client:  # Only this side may open this stream; see `_discard_finished`.
+            # Clients open the even ids, and servers the odd ids. The peer cannot open a stream with an id of this side.
+            if (stream_id & 1) != self._is_client:
                 return None
             try:
                 stream = self._get_or_create_stream(kind, stream_id)
