@@ -26,6 +26,13 @@ A real crash runs no ``finally``, but the only way to end a Trio task is to let 
    a channel that it shares with other processes is not handed to a dead task.
 3. ``_unwind`` lets the tasks run to their end, but only after the scenario is over (``_killing.py``).
 
+Two flags say why a process ends, and so what happens to an error that reaches ``_live``:
+
+    process.is_dead   _is_ending   the process                           its error
+    yes               either       was killed, and unwinds in stage 3    is ignored
+    no                yes          outlived the scenario: only stage 3   is ignored for a program, and raised for a node
+    no                no           has returned or raised by itself      is raised
+
 A failed ``assert`` in any process fails the run. In a strict process, so does every exception that its program raises,
 or that a handler raises without declaring it.
 """
@@ -197,9 +204,7 @@ class Processes(HostFaults):
         # A program creates its nodes itself, so the cluster only learns about them here.
         if process.is_program and process.host is not None and not process.is_dead:
             if state == "open":
-                # If the program had a node before its restart, `owes_node` has made `SimulatedCluster.converged` wait
-                # for this new node.
-                process.owes_node = False
+                process.owes_node = False  # After a restart, `SimulatedCluster.converged` has waited for this node.
                 process.background.start_soon(self._follow, process, node)
             # `member` is the first node of the program, once that node has joined. The test sees it as `host.node`.
             if (member := process.member) is not None:
@@ -210,10 +215,10 @@ class Processes(HostFaults):
     async def _follow(self, process: Process, node: Node) -> None:
         """Record the membership events of a node in the trace, until the node closes.
 
-        For a node from ``start``, this also reports that the process has started, as soon as none of the node's events
-        can be missed. A program has reported that already.
+        For a node from ``start``, this also lets ``_bring_up`` return.
         """
         async with node.events() as events:
+            # From now on, no event can be missed. For a program, `_run_program` has reported the start already.
             process.start.succeed()
             with suppress(trio.EndOfChannel):
                 # `async for` has a checkpoint for each event, so the trace would lag behind the node's registry.
@@ -271,8 +276,8 @@ class Processes(HostFaults):
             background=self._nursery,
             host=host,
             scope=host.scope,
-            # `converged` expects a node from this process if `host.node` is a real `Node`: the host comes from `start`,
-            # or its program had a node before this restart. Otherwise `host.node` is still the placeholder.
+            # `owes_node` makes `SimulatedCluster.converged` wait for a node of this process. `host.node` is a real
+            # `Node`, and not the placeholder, if the host comes from `start` or its program had a node before.
             owes_node=isinstance(host.node, Node),
             is_strict=self._supervision.is_strict or host.program is not None,
             seed=f"{self._supervision.seed} {self._n_processes}",
@@ -479,8 +484,8 @@ class Processes(HostFaults):
             # The process was still running when the scenario ended. It must not say goodbye to its peers.
             self._network.crash(host.host)
             self._end_lag(host)
-            # For a host from `start`, the root task is inside the node's block. In a program it runs the user's code,
-            # whose shields must not be spared.
+            # For a host from `start`, the root task and the node's own tasks only wait for other tasks, so they can
+            # keep their shields. In a program, the root task runs the user's code, so no task is spared.
             if not process.is_program:
                 spared = _supervising_tasks(root, (process.background, host.tasks))
         process.cancel()

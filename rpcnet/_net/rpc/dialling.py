@@ -13,6 +13,16 @@ file is::
         _dial           resolves the address, and starts the handshake of a new `DialledSession`
     _opened, _ended     are called by that session, and record the result
 
+A session is in one of four states:
+
+    state       was_open  is_open  is_closed
+    handshake   no        no       no         callers wait for it
+    open        yes       yes      no         new calls use it immediately
+    dormant     yes       no       no         its idle timeout is near, so each new call checks it first, in `_review`
+    ended       either    no       yes
+
+Only a connection between two nodes becomes dormant, and ``_review`` makes it open again if it has had traffic since.
+
 The rules for sharing connections:
 
 * There is one connection per key, shared by all calls to that peer. Concurrent callers dial only once.
@@ -20,8 +30,6 @@ The rules for sharing connections:
   connection that the other node has dialled; see ``shared_links.py``.
 * A connection that ends is forgotten immediately, and the next call dials again. A connection whose server *drains*
   (shuts down gracefully) gets no new calls, but stays open for the calls that run on it.
-* A two-way connection is *dormant* while it is so close to its idle timeout that each new call must check it first.
-  The session's ``is_open`` is false meanwhile, as it is after the end. Its ``was_open`` stays true for good.
 
 The rules for dials that fail:
 
@@ -122,6 +130,14 @@ class Pause(enum.Enum):
 class DialledSession(EarlyClientSession):
     """The session of a connection that this side dials, with the state of its handshake.
 
+    A handshake that does not open ends in one of four ways:
+
+        ended by            flags that are set         who records a failed dial   the waiting callers
+        the server or QUIC  none                       `Dialler._ended`            get the error, unless `has_idled_out`
+        `expire`            has_failed, _has_expired   `Dialler._expire_dial`      get a timeout error
+        `abandon`           has_failed, is_abandoned   nobody                      look for a connection again
+        `Dialler.forget`    has_failed                 nobody                      get the error
+
     Args:
         key: the address and the name to dial.
         pump: the pump of the port.
@@ -163,14 +179,13 @@ class DialledSession(EarlyClientSession):
         self.dialled_at = trio.current_time()
         """When the handshake began, in Trio time."""
         self.has_failed = False
-        """Whether this side has given the handshake up, so that ``Dialler._ended`` must not record a failed dial.
+        """Whether this side has given the handshake up. A failure that the server or QUIC reports does not set this.
 
-        After :meth:`expire`, the failure is already recorded. After :meth:`abandon` or ``Dialler.forget``, the server
-        is not to blame.
+        ``Dialler._ended`` then records no failed dial: either it is recorded already, or the server is not to blame.
         """
         self._has_expired = False  # Whether `connect_timeout` has passed before the connection opened.
         self.is_abandoned = False
-        """Whether the handshake was given up without a failure: the port's address changed, or a spare replaced it."""
+        """Whether the handshake was given up in favor of another: a spare, or a dial from the port's new address."""
         self.first: DialledSession | None = None
         """If this is a spare handshake that has not opened yet, the first handshake of its dial; otherwise None."""
         self.spares: trio.CancelScope | None = None
@@ -355,7 +370,11 @@ class Dialler:
         return (session := self._open_session((address, name))) is not None and session.is_draining
 
     def _open_session(self, key: DialKey) -> ClientSession | None:
-        """Return the open connection for a key, even if the other side has dialled it; None if there is none."""
+        """Return the session of an open connection for a key, whichever side has dialled it; None if there is none.
+
+        This never dials, but it updates ``_current``: it removes a session that cannot carry calls any more, and enters
+        the session that it finds. After a result of None, an entry that remains for the key is a dial in progress.
+        """
         session = self._current.get(key)
         if session is not None and session.is_open:
             return session
@@ -401,6 +420,7 @@ class Dialler:
     def _prefer_shared(self, key: DialKey, now: float) -> None:
         """If there are several connections with a node, switch new calls to the one that both nodes prefer."""
         current = self._current.get(key)
+        # A key without an entry has nothing to switch: its next call finds the preferred connection by itself.
         preferred = None if self._shared is None or current is None else self._shared.find(key, now)
         if isinstance(preferred, ServerSession):
             # The other node has dialled the preferred connection, so this side calls through its reverse session.
@@ -470,10 +490,9 @@ class Dialler:
         if self.is_closed:
             raise Unavailable(f"the {self._owner} has stopped", never_ran=True)
         timeout = self._config.connect_timeout
-        # `pause` is what the caller wants, and `next_pause` is what applies to the next try.
-        next_pause = pause
-        # DNS lookups do not count towards `connect_timeout`, because a resolver with one dead name server needs about
-        # as long by itself. So the clock of `limit` stops during lookups, and the other scope limits the total time.
+        next_pause = pause  # It differs from the caller's `pause` only after a refusal by a busy server; see below.
+        # The outer scope limits the total time. The inner scope, `limit`, is `connect_timeout` without DNS lookups:
+        # `_resolve_for_dial` stops its clock, because a resolver with one dead name server needs about as long alone.
         with trio.move_on_after(timeout + LOOKUP_TIMEOUT), trio.move_on_after(timeout) as limit:
             while True:
                 try:
@@ -487,7 +506,7 @@ class Dialler:
                         raise
                     next_pause = Pause.ONCE if is_busy else pause  # A busy server gets its pause even with IGNORE.
 
-        # This caller's time is up. The dial in progress may have begun later, so it only ends if its time is up too.
+        # This caller has timed out. The dial in progress may have begun later, so `_expire_dial` checks its age.
         self._expire_dial(key)
         session = self._find(key, even_draining=even_draining)  # the other side may have dialled meanwhile
         if session is not None:
@@ -514,8 +533,8 @@ class Dialler:
         """Return whether a handshake with an address, or the first lookup of its host, is in progress."""
         session = self._current.get(key)
         if session is None:
-            # `_clients/silence.py` assumes that a server owes an answer for as long as this is true. So only the first
-            # lookup counts: later lookups are brief, and each new dial would otherwise look like a silent server.
+            # While this method returns True, `_clients/silence.py` assumes that the server owes an answer. If later
+            # lookups counted too, each new dial would look like a silent server. They are brief, so they are left out.
             return self._names.awaits_first_answer(parse_address(key[0])[0])
         return not (session.was_open or session.is_closed)
 
@@ -580,9 +599,9 @@ class Dialler:
             self._supersede(key, existing)
         dialled = self._new_session(key)
         self._current[key] = dialled
-        # `may_assume` allows early calls, which assume that the server's HELLO is the same as last time. Send none if
-        # the previous connection was draining (`existing`) or the last dial has failed: the server may be draining,
-        # and would reject call after call.
+        # `may_assume` allows early calls, which assume that the server's HELLO is the same as last time. A draining
+        # server would reject call after call. So early calls are off if `existing` is set, which here means that it
+        # drains, or if the last dial has failed, which may have had the same cause.
         dialled.may_assume = existing is None and key not in self.redialling.unreachable
         self._start_handshake(dialled, resolved)
 
@@ -619,8 +638,8 @@ class Dialler:
         early = dialled if dialled.may_assume else None
         expected = dialled.key[1] or None
         now = trio.current_time()
-        # `cork` marks the pump as busy, so that the first packet does not wake the pump's flusher task. If the pump is
-        # busy already, the task that made it busy will flush. Otherwise this method sends the packet, below.
+        # `quic.dial` only queues the first packet, and `cork` keeps that from waking the pump's flusher task. If the
+        # pump `was_busy`, the task that made it busy will send the packet. Otherwise this method sends it, below.
         was_busy = self._pump.busy
         self._pump.cork()
         try:
