@@ -69,7 +69,17 @@ def _ambiguous_keys(parts: Iterable[Schema]) -> set[Any]:
 
 
 class InputKeys:
-    """Renames the keys in the data for one schema."""
+    """Renames the keys in the data for one schema.
+
+    :meth:`with_keys` walks through the data, and the other methods tell it what to do with each dict. For the two
+    fields at the top of this file:
+
+        method                   input                     result
+        renamed                  {"size": 3, "x": 1}       {"Size": 3, "at": [1]}
+        with_alias, for "size"   {"size": 3, "x": 1}       {"Size": 3, "x": 1}
+        by_names                 {"Size": 3, "at": [1]}    {"size": 3, "x": 1}
+        with_both                {"size": 3}               {"size": 3, "Size": 3}
+    """
 
     def __init__(self, schema: CoreSchema) -> None:
         self._schema = schema
@@ -102,10 +112,10 @@ class InputKeys:
 
         Args:
             data: the input. Objects in it stay as they are.
-            is_by_name: decides about a key that is both the name of one field and the alias of another. If True, the
-                key means the field of that name, as in a call from another node. If False, the key means the alias.
-            keeps_names: whether the result is for a validation with pydantic's option ``by_name=True``. Only the names
-                that pydantic would misread or miss even with that option are then renamed; see ``_Shape._accepted``.
+            is_by_name: how to read an *ambiguous* key of the input: a key that is both the name of one field and the
+                alias of another. If True, it is the name, as in a call from another node. If False, it is the alias.
+            keeps_names: whether the result will be validated with pydantic's option ``by_name=True``. Most names then
+                stay. Only the names that pydantic would misread or miss even with that option are renamed.
 
         Raises:
             ValueError: two values would get the same key.
@@ -151,15 +161,18 @@ class InputKeys:
     def with_keys(self, data: Any, rename: Callable[..., Any], *, is_by_name: bool = False, adds: bool = False) -> Any:
         """Return the data with each dict, at any depth, replaced by ``rename(shape, dict)``.
 
-        ``rename`` gets a copy, which it may modify. With ``adds``, its result is merged into the old dict instead of
-        replacing it. ``is_by_name`` is as in :meth:`renamed`.
+        Args:
+            data: the input.
+            rename: takes a shape and a copy of a dict, which it may modify. This is usually a method of ``_Shape``.
+            is_by_name: whether an ambiguous key is a name; see :meth:`renamed`.
+            adds: whether the result of ``rename`` is merged into the old dict, instead of replacing it.
         """
-        kinds = self._kinds
+        container_types = self._kinds
 
         def visit(value: Any, schemas: Sequence[Schema]) -> Any:
             """Rename the keys in a value that any of these schemas may read."""
             kind = type(value)
-            if kind not in kinds or not schemas:
+            if kind not in container_types or not schemas:
                 return value
             shapes = self._shapes_of(schemas)
             if kind is dict:
@@ -171,11 +184,12 @@ class InputKeys:
                 visited = {
                     key: visit(inner, _at(shapes, key, is_by_name=is_by_name))
                     for key, inner in value.items()
-                    if type(inner) in kinds
+                    if type(inner) in container_types
                 }
                 renamed = rename(shapes[0], value | visited)
                 return value | renamed if adds else renamed
-            if kind in (list, tuple) and not kinds.isdisjoint(map(type, value)):
+            # A sequence is only visited if at least one of its items is a container.
+            if kind in (list, tuple) and not container_types.isdisjoint(map(type, value)):
                 # Each shape has a row of schemas for the items, such as two schemas for `tuple[A, B]`. The last schema
                 # also applies to all further items, so `list[A]` has only one.
                 rows = [shape.items for shape in shapes if shape.items]
@@ -228,8 +242,16 @@ class _Shape:
 
     A *path* is a list of keys and indices at which pydantic looks for a field, such as ``["Size"]`` or ``["at", 0]``.
 
-    For the two fields at the top of this file, ``_targets`` is ``{"size": ["Size"], "x": ["at", 0]}``, ``_aliases`` is
-    ``{"Size", "at"}``, and ``_accepted`` is ``{"size", "x"}``.
+    For the two fields at the top of this file, a shape has these tables:
+
+        _paths      {"size": [["Size"], ["size"]], "x": [["at", 0], ["x"]]}    where pydantic looks for each field
+        _keys       {"size": {"Size", "size"}, "x": {"at", "x"}}               the first keys of those paths
+        _known      {"Size", "size", "at", "x"}                                the first keys of all fields together
+        _aliases    {"Size", "at"}                                             the first keys that come from aliases
+        _targets    {"size": ["Size"], "x": ["at", 0]}                         what `rename` moves, and where to
+        _accepted   {"size", "x"}                                              what may stay, with `keeps_names`
+
+    ``_follow_settings`` changes the last three tables for classes with unusual settings.
     """
 
     def __init__(self, schema: Schema, owner: Schema) -> None:
@@ -308,12 +330,12 @@ class _Shape:
     def watched(self, data: dict[Any, Any], *, watch: Callable[..., str], names: bool) -> dict[Any, Any]:
         """Return a dict in which some keys are replaced by what ``watch`` returns; see ``InputKeys.with_both``.
 
-        With ``names``, the replaced keys are the names of the fields that have an alias. Otherwise they are the
-        aliases. A key that is both a name and an alias is never replaced.
+        If ``names`` is True, the names that ``rename`` moves are replaced, such as "size" and "x". Otherwise the first
+        keys of the aliases are replaced, such as "Size" and "at". An ambiguous key is never replaced.
         """
         fields_by_key: dict[str, list[str]] = {}
         for name, keys in self._keys.items():
-            # With `names`: the field's name, if `rename` moves it. Otherwise: the first keys of the field's aliases.
+            # Each of the two subtractions removes the ambiguous keys. The second also removes the field's own name.
             watched_keys = (self._targets.keys() & {name}) - self._aliases if names else keys - self.fields.keys()
             for key in watched_keys:
                 fields_by_key.setdefault(key, []).append(name)
@@ -342,7 +364,7 @@ class _Shape:
                 moved[key] = data.pop(key)
         for key, value in moved.items():
             first, *rest = self._targets[key]
-            # The value goes into a container, or its key is taken. `_with_value` raises if two values conflict.
+            # `_with_value` builds the containers of a longer path. If the key is taken, it also checks for a conflict.
             if rest or first in data:
                 data[first] = _with_value(data.get(first, _gap()), rest, value)
             else:

@@ -56,7 +56,7 @@ _free_steps: ContextVar[list[int]] = ContextVar("rpcnet free steps of a message"
 """How many free steps the current message has left. The number is in a list so that it can be changed in place."""
 _SCALARS = frozenset((int, float, bool, type(None)))
 _EVERY_KEY = object()
-"""The key in a count of readers for the schemas that read all keys or items, as the schema of a list does."""
+"""Stands for all keys or indices of a value. ``_Branches`` counts a schema such as ``list[Add]`` under this key."""
 _STEP_CHARACTERS = 256
 """Validating a text takes one more step for this many characters."""
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
@@ -82,7 +82,8 @@ def with_work_limit(validate: Callable[..., Any], parts: Sequence[Schema]) -> Ca
         # The validator of a dataclass, recognized by the option `self_instance`, gets an `ArgsKwargs`, which has the
         # fields as its keyword arguments.
         value = (data.kwargs or {}) if "self_instance" in options else data
-        # Count exactly if the estimate exceeds the limit, or if there may be JSON text, into which it does not look.
+        # The estimate does not look into JSON text, so such a schema is always counted exactly. Any other schema is
+        # only counted if `_spend` rejects the estimate. A rejection uses up no free steps.
         if parses_text or not _spend(*estimate(value)):
             counter = _StepCounter(branches.named)
             # The first part is the schema of the whole value. `steps` runs first, and also counts `distinct`.
@@ -128,20 +129,27 @@ class _Branches:
     """Finds the dangerous unions in a schema, and estimates the steps for a value from its keys alone.
 
     A *reader* of a key is a member of a union that passes the key's value on to a schema that leads back to the union.
-    A union *branches* if one key has several readers. In the example at the top, ``"arg"`` has two.
+    A union *branches*, and so is dangerous, if one key has several readers. In the example at the top, the readers of
+    ``"arg"`` are ``Add`` and ``Neg``.
+
+    A schema can only lead back to itself through a *definition*: a part that has a name, its ``ref``, to which other
+    parts refer. So this class works in three stages, of which the first two count with :meth:`_readers`:
+
+    1. Once for the schema, ``__init__`` collects the definitions that contain a branching union, in ``refs``.
+    2. Once for each type of value, such as ``dict``, :meth:`_most_readers` finds the most readers of each key.
+    3. For each value, :meth:`estimate` multiplies the steps under each key by that number of readers.
     """
 
     def __init__(self, parts: Sequence[Schema]) -> None:
         self._parts = parts
         self.named = {part["ref"]: part for part in parts if "ref" in part}
         """The definitions: the parts that a ``definition-ref`` can refer to, by their ``ref``."""
-        # `inside(ref)` returns all parts of a definition.
-        inside = functools.cache(lambda ref: list(schema_parts(self.named.get(ref))))
-        self._refs_in = functools.cache(lambda ref: _refs(inside(ref)))
+        parts_of = functools.cache(lambda ref: list(schema_parts(self.named.get(ref))))
+        self._refs_in = functools.cache(lambda ref: _refs(parts_of(ref)))
         """Returns the definitions to which a definition refers directly."""
         self._readers_of: Callable[[type], Any] = functools.lru_cache(maxsize=1024)(self._most_readers)
         """:meth:`_most_readers` with a cache."""
-        self.refs = {ref for ref in _refs(parts) if any(self._branches(part, ref) for part in inside(ref))}
+        self.refs = {ref for ref in _refs(parts) if any(self._branches(part, ref) for part in parts_of(ref))}
         """The definitions that contain a union that branches. If there is none, the schema is harmless."""
 
     def estimate(self, value: Any) -> tuple[int, int]:
@@ -188,8 +196,8 @@ class _Branches:
     def _most_readers(self, kind: type) -> tuple[dict[Any, int], int, int] | None:
         """Return the highest numbers of readers that the keys of a type of value have, anywhere in the schema.
 
-        The result has the number for each key that a field names, the number for all other keys, and the maximum of
-        these numbers. It is None if pydantic does not look inside values of this type.
+        The result is ``(readers by key, readers of any other key, the highest of these numbers)``. For a dict in the
+        example at the top, that is ``({"arg": 2}, 1, 2)``. It is None if pydantic does not look inside such values.
         """
         # Such a value can occur in any field or item, so look at the schemas of all of them.
         candidates = [inner for part in self._parts for inner in (*field_schemas(part).values(), *_elements(part))]
@@ -198,10 +206,10 @@ class _Branches:
             most |= self._readers(candidate, kind, self.refs)  # `|` keeps the maximum for each key.
         if not most and not issubclass(kind, _CONTAINERS):
             return None
-        others = most.pop(_EVERY_KEY, 0)  # These readers also read the keys that fields name.
-        readers = {key: count + others for key, count in most.items()}
+        of_every_key = most.pop(_EVERY_KEY, 0)
+        readers = {key: count + of_every_key for key, count in most.items()}
         # A key without any reader is still validated once.
-        return readers, others or 1, max(readers.values(), default=others or 1)
+        return readers, of_every_key or 1, max(readers.values(), default=of_every_key or 1)
 
     def _branches(self, part: Schema, ref: str) -> bool:
         """Return whether a part is a union in which several readers of one key lead to the definition ``ref``."""
@@ -214,13 +222,20 @@ class _Branches:
     def _readers(
         self, schema: Schema, kind: type, refs: set[str], above: tuple[int, ...] = ()
     ) -> collections.Counter[Any]:
-        """Count for each key how many times a schema passes its value on to a schema that leads to one of ``refs``.
+        """Return the number of readers of each key, when a schema validates a value.
 
-        ``kind`` is the type of the value that has the keys. ``above`` has the ids of the schemas that have passed this
-        same value on, which ends the recursion for a union that is its own member.
+        In the example at the top, ``Add`` gives ``{"arg": 1}`` for a dict, and ``Add | Neg`` gives ``{"arg": 2}``.
+        ``list[Add]`` gives ``{_EVERY_KEY: 1}`` for a list.
+
+        Args:
+            schema: the schema that validates the value.
+            kind: the type of the value.
+            refs: a reader only counts if it leads to one of these definitions.
+            above: the ids of the schemas that have passed this same value on. They end the recursion for a union that
+                is its own member.
         """
         readers = collections.Counter[Any]()
-        if id(schema) in above or not _enters(schema, kind):
+        if id(schema) in above or not _enters(schema, kind):  # `_enters`: whether the schema looks inside the value.
             return readers
 
         # A wrapper or a union passes the whole value on, and the readers of its members add up. But a tagged union
@@ -278,8 +293,8 @@ def _elements(schema: Schema) -> list[Schema]:
 def _reads_objects(schema: Schema, *, is_own: bool) -> bool:
     """Return whether a class validates an object's attributes. ``is_own`` says whether the object is of that class."""
     config = schema.get("config", {})
-    again = schema.get("revalidate_instances", config.get("revalidate_instances")) == "always"
-    return bool(again if is_own else config.get("from_attributes"))
+    revalidates = schema.get("revalidate_instances", config.get("revalidate_instances")) == "always"
+    return bool(revalidates if is_own else config.get("from_attributes"))
 
 
 # --- data
@@ -354,7 +369,8 @@ class _StepCounter:
 def _enters(schema: Schema, kind: type) -> bool:
     """Return whether a schema passes values of this type on to its inner schemas.
 
-    The schema of a class does not if it accepts or rejects an object without looking at its attributes.
+    The result is False in two cases: the value is None, or the schema is a class that accepts or rejects the object
+    without looking at its attributes.
     """
     if kind is type(None):
         return False

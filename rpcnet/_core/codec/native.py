@@ -126,10 +126,18 @@ DECLINING: Codec = _Declining()
 
 @attrs.frozen
 class Native:
-    """The native codecs for one kind of message. ``NativeCodecs._of`` chooses them; by default, all decline.
+    """The native codecs for one kind of message.
 
     A sender tries ``writer``. If that declines, the Python codec packs the value, and the sender tries ``packed``.
     A receiver tries ``reader``, and then applies ``finishing``. The Python codec does whatever is declined.
+
+    ``NativeCodecs._of`` chooses one of four combinations. A dash is a codec that always declines:
+
+        the message has                          writer   reader        packed   finishing
+        anything, but there is no engine         -        -             -        empty
+        no unusual parts                         whole    whole         -        empty
+        parts that Python may have to send       whole    whole         yes      empty
+        parts that Python must also receive      whole    only pieces   yes      unpacks the rest
     """
 
     writer: Codec = DECLINING
@@ -164,15 +172,17 @@ class NativeCodecs:
         depth = min(max_depth, _MAX_DEPTH)
         self._limits = Limits(max_depth=depth, max_bytes=sizer.max_bytes, bulky_elements=sizer.max_count)
         if engine is not None:
-            # The next three attributes are only used for messages on which the two codecs split the work. `AnyData` is
-            # the plan for plain data of any shape, which is what the Python codec has packed. Pieces have a lower size
-            # limit, because each is a copy in memory, which is wasted if the message turns out to be too large.
+            # This block prepares for messages on which the two codecs split the work. Pieces have a lower size limit,
+            # because each is a copy in memory, which is wasted if the message turns out to be too large.
             limits = attrs.evolve(self._limits, max_bytes=min(sizer.max_bytes, PIECES_BYTES))
             self._packed = engine(AnyData(), limits)
+            """Writes what the Python codec has packed. ``AnyData`` is the plan for plain data of any shape."""
             self._split_planner = SplitPlanner(self._planner)
+            """Makes the plans with which a reader finishes only the pieces of a message."""
             self._split = SplitConversions(
                 conversions, self._planner, lambda plan: engine(plan, limits).encode_piece, engine.copier
             )
+            """The conversions that leave the pieces to the native codec."""
 
     def of(self, annotation: Any, *, has_zones: bool) -> tuple[Native, Conversion]:
         """Return the native codecs for the values of an annotation, and the conversion that goes with them."""
@@ -189,8 +199,9 @@ class NativeCodecs:
     ) -> tuple[Native, list[Conversion]]:
         """Create the codecs for a message, and the Python codec's conversion for each of its annotations.
 
-        ``join`` combines the plans of the annotations into the message's plan. The fields of the resulting ``Native``
-        are, in order: the writer, the reader, the writer of packed data, and the conversions that finish what was read.
+        ``join`` combines the plans of the annotations into the message's plan. A *conversion* has the functions
+        ``pack`` and ``unpack`` for one annotation. The four ``return`` statements are the rows of the table in
+        :class:`Native`, and their arguments are its columns.
         """
         conversions = list(map(self._whole.of, annotations))
         if self.engine is None:
@@ -199,18 +210,16 @@ class NativeCodecs:
         plan = join(list(map(self._planner.of, annotations)))
         codec = self.engine(plan, limits)
 
-        # In the usual case, the native codec converts whole messages in both directions. `cannot_decode` finds parts
-        # that it always declines to receive. `may_not_encode` also finds parts that it only declines to send for some
-        # values, such as an array, which may be long.
+        # In the usual case, the native codec converts whole messages in both directions. Two kinds of parts rule that
+        # out: parts that it never receives, and parts that it might decline to send, such as an array that may be long.
         decodes_everything = not self._planner.cannot_decode(plan)
         if decodes_everything and not self._planner.may_not_encode(plan):
             return Native(codec, codec), conversions
 
-        # Some parts can only be sent by the Python codec. It gets conversions that hand the pieces to the native codec.
+        # The Python codec may have to send some parts. So it gets a `pack` that hands the pieces to the native codec.
+        # It keeps its ordinary `unpack`, for messages that the native reader has declined: they have no decoded pieces.
         split = self._split.of_each(annotations)
-        # Only `pack` is taken from the split conversions. The `unpack` of `conversions` is for a message that the
-        # native reader has declined, which has no decoded pieces.
-        conversions = [attrs.evolve(whole, pack=shared.pack) for whole, shared in zip(conversions, split, strict=True)]
+        conversions = [attrs.evolve(old, pack=new.pack) for old, new in zip(conversions, split, strict=True)]
         if decodes_everything:
             return Native(codec, codec, self._packed), conversions
 
@@ -226,6 +235,7 @@ def decode_long(codec: Codec, body: bytes | bytearray | ReceivedParts | Parts, m
     The Python codec is better at a long message with few values, because it copies long strings less often. It is also
     the codec that refuses a message with more than ``max_values``, before that takes memory.
     """
+    # A body that is long but not bulky has few values.
     if codec is DECLINING or (len(body) > BULKY_BYTES and not is_bulky(body)):
         return NotImplemented
     # A long body may be in several parts (see `typed_arrays.py`), but the native codec needs `bytes`.
