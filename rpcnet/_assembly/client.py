@@ -15,9 +15,11 @@ There are two variations:
 * A client without UDP names *relays* instead of seeds. Its port is then a *tunnel*: a WebSocket to a relay, which
   forwards the datagrams to the cluster.
 
-``is_required`` appears in most steps. It is true for ``connect``, and for ``connect_cluster(join="required")``. Such a
-client must reach a peer before the user's block begins, so it waits longer for lookups, and raises if no peer answers.
-Any other client enters the block without a peer, and keeps trying in the background.
+``follows_cluster`` says that the client may later dial other nodes than its seeds.
+
+``is_required`` says that the client must reach a peer before the user's block begins, as with ``connect`` and
+``connect_cluster(join="required")``. Such a client waits longer for lookups, and raises if no peer answers. Any other
+client enters the block without a peer, and keeps trying in the background.
 """
 
 from __future__ import annotations
@@ -92,7 +94,12 @@ class ClientAssembly:
         ConfigError: an argument is wrong.
     """
 
-    # These exist once the ports are open.
+    # `__init__` only checks the settings. The parts are created while connecting, in this order:
+    #
+    # 1. `connect` or `connect_cluster` sets `_rng`.
+    # 2. `_choose_name` sets `name`, just before the ports are opened.
+    # 3. Only with relays, `_open_tunnel` sets `_relay` and `_keep_tunnel`.
+    # 4. `connect` sets `ports`. For `connect_cluster`, `_create_follower` sets `ports` and all remaining attributes.
     name: str
     ports: ClientPorts
     """The client's endpoints, and the tasks that run them."""
@@ -185,7 +192,8 @@ class ClientAssembly:
         """
         environment = current_environment()
         self._rng = environment.rng()
-        # `answers` says for each seed or relay what went wrong, for error messages.
+        # Both branches produce the endpoints, the routes to try first, the addresses to keep trying later, and the
+        # `answers`. These say for each seed or relay what went wrong, for error messages.
         if relays:
             endpoints, routes, answers = await self._open_tunnel(relays, environment, is_required=is_required)
             # The tunnel itself serves as a source of seeds: its addresses are the members that the relay reaches.
@@ -282,9 +290,9 @@ class ClientAssembly:
         """
         timeout = self.config.connect_timeout
         deadline = trio.current_time() + timeout
-        # A name that does not resolve is usually mistyped, and should fail immediately. But a user who has raised the
-        # timeout wants to wait for the server, and the name of a container only resolves once the container runs. So
-        # names are only looked up again if the timeout is above its default, which equals SPARE_INTERVAL.
+        # With the default timeout, which equals SPARE_INTERVAL, a name that does not resolve fails immediately, because
+        # it is usually mistyped. With a longer timeout, the name is looked up again: that user wants to wait for the
+        # server, and the name of a container only resolves once the container runs.
         waits_for_names = is_required and timeout > SPARE_INTERVAL
         has_warned = False
         while True:

@@ -20,16 +20,18 @@ Terms:
   worker then counts the calls as waiting.
 
 A call that waits for a worker to appear, or for its ``LoadLimit``, sleeps in its own task, in ``WaitingCalls.wait``.
-Most of this file is about the calls that wait for a slot. For example, a job finds all of its workers busy::
+Most of this file is about the calls that wait for a slot. Such a call is an ``Attempt``, and has these stages:
 
-    `add`       puts the job into the backlog of its group, which asks workers for a slot
-    `_review`   runs regularly while the group waits, and notices if no worker can be reached any more
-    `wake`      is called by the backlog when a worker has made an offer
-    `_settle`   checks a moment later that the job may still use that worker, and lets ``ClusterCaller`` send it
+1. *Queued.* ``add`` puts the call into the backlog of its group, which asks workers for a slot. Meanwhile ``_review``
+   runs regularly, and notices if no worker can be reached any more.
+2. *Woken.* The backlog removes the call and passes it to ``wake``, usually because a worker has made an offer. The call
+   has then been *granted* that worker, and ``_woken`` counts it there. It has not been sent yet.
+3. *Settled.* A moment later, ``_settle`` does one of three things. It lets ``ClusterCaller`` send the call, if the call
+   may still use its worker. Or it queues the call again, or hands it back.
 
-Between ``wake`` and ``_settle``, a call is *woken*: it has left its backlog, and may have been *granted* a worker, but
-it has not been sent. A call is an ``Attempt``. Its flag ``is_in_flight`` means that its owner is still to be resumed,
-so the flag is already true while the call waits here. Cancelling the call or handing it back clears the flag.
+In stages 1 and 2, the call has an entry in ``_waits``. If it is cancelled or times out there, ``_leave`` takes it out.
+Despite its name, the call's flag ``is_in_flight`` is already true in these stages: the flag means that the owner is
+still to be resumed. Cancelling the call or handing it back clears the flag.
 
 The rules of this file:
 
@@ -298,7 +300,10 @@ class WaitingCalls:
         return dict(+counts)  # the plus drops the counts of zero
 
     def unseen_calls(self) -> Mapping[str, int]:
-        """Return by service the calls that neither a worker nor the client's metrics count; see ``UnseenDemand``."""
+        """Return how many waiting calls an autoscaler would otherwise miss, by service; see ``UnseenDemand``.
+
+        A call is already visible if its group reports to a worker, or if this client's metrics are exported.
+        """
         counts = Counter[str]()
         is_method_reported = dict[tuple[str, str], bool]()
         for group in self.groups.values():
@@ -436,8 +441,9 @@ class WaitingCalls:
     def learn(self, target: Target, rule: SlotRule) -> None:
         """Record that a worker has slots for a method.
 
-        Workers may announce different kinds of slots, as during a deployment. The kind for which this client's calls
-        wait wins: ``concurrency`` first, then ``method_limits`` with a ``LoadLimit``, and shared slots without one.
+        Workers may announce different kinds of slots, as during a deployment. The queue keeps the kind for which this
+        client's calls wait. Slots from ``concurrency`` always win. Of the other two kinds, a client with a
+        ``LoadLimit`` prefers ``method_limits``, and a client without one prefers shared slots.
         """
         method = self.methods.get(target.name)
         if method is None:
@@ -578,8 +584,8 @@ class WaitingCalls:
         limit = self.limit
         timeout = self.methods[job.target.name].rule.queue_timeout
         setting = "queue_timeout"  # the setting that an error message blames for the timeout
-        # A call also waits here while an idle worker's offer is on its way. So even with `max_waiting=0`, the first
-        # call is let in, which is the reason for the 1.
+        # A `LoadLimit` limits both the number of waiting calls and their time. The queue always has room for one call,
+        # even with `max_waiting=0`, because a call also waits here while an idle worker's offer is on its way.
         if limit is not None and self.for_room >= max(limit.max_waiting, 1):
             if self.for_room >= limit.max_waiting + self._unused_room(job, limit):
                 job.error = self._no_slot(job, f", and {self.for_room} calls wait already; see LoadLimit")

@@ -51,14 +51,21 @@ _Markers = frozenset[str]
 class Closure:
     """The transitive closure of some distributions: these distributions and all that they require.
 
-    The results fill the fields of an ``Installation``, which is sent to the hosts. :meth:`pins` is the main list, which
-    pip installs without dependencies. ``added``, ``foreign`` and ``compiled`` are the requirements whose dependencies
-    pip resolves: ``added`` on every host, and the other two only for other platforms.
+    The results fill the fields of an ``Installation``, which is sent to the hosts::
+
+        result      on which hosts      what the host does with it
+        pins()      all                 installs these pins without their dependencies; this is the main list
+        added       all                 lets pip resolve these requirements, with their dependencies
+        foreign     other platforms     lets pip resolve these requirements, which the script does not need here
+        compiled    other platforms     lets pip resolve these pins, whose wheels may require more there
+        private()   all                 keeps pip from asking an index for these names
+        builds()    all                 creates a new environment if one of these digests changes
 
     Args:
         installed: all distributions of the script, by name.
         used: the names of the distributions that the script uses directly.
-        added: the entries of ``install=[...]``.
+        added: the entries of ``install=[...]``. The attribute ``added`` differs: it has only the entries that pip must
+            resolve, and also some pins.
 
     Raises:
         ConfigError: an entry of ``added`` is not a requirement, or names something that is copied.
@@ -84,12 +91,13 @@ class Closure:
             if name in installed and name != "pip":  # pip is often imported, but only installed if it is required
                 self._reach(name, "", frozenset())
 
-        # Some metadata may not list all that a host needs: Debian and conda omit requirements (`hides_requirements`),
-        # and the wheel for another platform may have more (`is_compiled`). So pip resolves such pins.
+        # The closure is now complete, as far as the installed metadata tells. The rest of this method finds the pins
+        # whose metadata may not list all that a host needs, so that pip must resolve them. Debian and conda omit
+        # requirements (`hides_requirements`), and the wheel for another platform may have more (`is_compiled`).
         #
-        # The exception is a pin that is broken, or that depends on a broken package. pip would try to meet the unmet
-        # requirement, and would change a version, or ask an index for what may be a private project. A package of the
-        # operating system is public, so pip resolves it even if it is broken.
+        # But pip must not resolve a pin that is broken, or that depends on a broken package. pip would try to meet the
+        # unmet requirement, and would change a version, or ask an index for what may be a private project. Packages of
+        # the operating system are public, so they stay resolvable even if they are broken.
         unresolvable = {name for name in self._with_requirers(self._broken) if not installed[name].is_of_system}
         resolvable = {
             installed[name]: _with_markers(_pin(installed[name]), markers)
@@ -103,15 +111,19 @@ class Closure:
     def _add(self, requirement: Requirement) -> None:
         """Take an entry of ``install=[...]``.
 
-        For example, if the script has ``torch`` 2.9.0 from an index:
+        The effect depends on the entry, and on where the script's own copy came from. With ``torch`` 2.9.0::
 
-        * ``"torch==2.8.0"`` or ``"torch @ URL"`` goes to pip as it is, and replaces the script's pin. An entry for a
-          distribution that the script lacks goes to pip as it is too.
-        * ``"torch"`` only makes the script's own version a part of the closure.
-        * ``"torch[extra]"`` does the same, and also lets pip resolve ``torch[extra]==2.9.0``.
+            entry           script's copy   effect
+            any             none            pip gets the entry as it is
+            torch @ URL     index, URL      pip gets the entry as it is, and it replaces the script's pin
+            torch==2.8.0    index           the same
+            torch==2.8.0    URL             an error, because the versions differ
+            torch==2.9.0    URL             the script's pin stays, so the host installs from the URL
+            torch           index, URL      the script's pin stays
+            torch[extra]    index, URL      the script's pin stays, and pip also resolves that pin with the extra
 
-        If the script has ``torch`` from a URL, an entry with a version never replaces it. The script's version must
-        match that entry, and the host still installs from the URL.
+        For a ``LOCAL`` copy, only a URL or an exact version is allowed, and replaces the copy. In all cases, the
+        script's own copy and its requirements become a part of the closure.
         """
         name = canonical(requirement.name)
         installed = self._installed.get(name)  # the script's own distribution of that name
@@ -146,20 +158,20 @@ class Closure:
         for requirement, marker in _required_by(distribution, extra):
             required = canonical(requirement.name)
             # The requirement is needed under the condition of its requirer, together with its own marker.
-            needed = markers | {marker} if marker else markers
+            needed_if = markers | {marker} if marker else markers
             if _applies_here(requirement, extra) and not self._meets(requirement):
                 self._broken.add(name)
             if required in self._installed:
                 self._requirers.setdefault(required, set()).add(name)
                 for required_extra in ("", *map(canonical, requirement.extras)):
-                    self._reach(required, required_extra, needed)
-            elif distribution.source is Source.INDEX and name not in self.replaced and needed:
-                # The script lacks this requirement. If that is because of its markers, another platform may need it.
-                # The condition above excludes two kinds of requirers. A private package may require private names,
-                # which must not go to an index. And the metadata of a replaced package describes a version that the
-                # host does not get.
-                requirement.marker = None
-                line = _with_markers(str(requirement), [needed])
+                    self._reach(required, required_extra, needed_if)
+            elif distribution.source is Source.INDEX and name not in self.replaced and needed_if:
+                # The script lacks this requirement, which has markers. If they do not hold here, another platform may
+                # need it. Only a requirer from an index counts, because a private package may require private names,
+                # which must not go to an index. A replaced requirer does not count either, because its metadata
+                # describes a version that the host does not get.
+                requirement.marker = None  # `needed_if` includes this marker
+                line = _with_markers(str(requirement), [needed_if])
                 if not _applies_here(Requirement(line)):
                     self.foreign.add(line)
 

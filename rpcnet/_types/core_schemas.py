@@ -191,7 +191,8 @@ class CoreSchema:
     def fields(self) -> tuple[Mapping[str, Mapping[str, Any]], list[Mapping[str, Any]], Mapping[str, Any]] | None:
         """Return the schemas of a class's fields by name, the schemas of its computed fields, and its settings.
 
-        The result is None if the class as a whole has a serializer, or its schema has no fields.
+        The result is the tuple ``(fields, computed_fields, config)``. It is None if the class as a whole has a
+        serializer, or its schema has no fields.
         """
         part = self.root
         config = dict[str, Any]()
@@ -219,11 +220,13 @@ class CoreSchema:
 
     def shows_input_of(self, name: str) -> bool:
         """Return whether code of the application can see the input for a field of the class, or some of that input."""
-        # Unwrap the class's schema down to its fields. If a validator on the way gets the whole input, stop there.
+        # Unwrap the class's schema. The loop ends in one of two places:
+        # * At a part that passes the whole input to the application. The result is then true for every field.
+        # * At the innermost part, which has the fields. The result then depends on the schema of this one field.
         part = self.root
         while not gets_input(part) and (inner := wrapped_schema(part, self.named)) is not None:
             part = inner
-        # If the loop has stopped at such a validator, `part` has no fields, and the search begins at `part` itself.
+        # Search the schema of the field, or all of `part` if it has no such field, as in the first case.
         return any(map(gets_input, self.reachable(field_schemas(part).get(name, part))))
 
     def reachable(self, schemas: Any) -> Iterator[Schema]:
@@ -342,7 +345,8 @@ def _all_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
         is_schema = isinstance(schema.get("type"), str)
         if is_schema:
             yield schema
-        # The values of the dict are now a list, which the next statement searches.
+        # Continue with the dict's values, as a list. In a part, `metadata` and `default` are skipped. In a dict of
+        # fields, these are ordinary names of fields, so nothing is skipped.
         schema = [inner for key, inner in schema.items() if not is_schema or key not in ("metadata", "default")]
     if isinstance(schema, (list, tuple)):
         for inner in schema:

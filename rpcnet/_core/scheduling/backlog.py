@@ -178,7 +178,11 @@ class RemoteSlots:
         return True
 
     def on_offer(self, offer: Offer) -> None:
-        """Give the offered slots to the oldest waiting calls, and decline the rest."""
+        """Give the offered slots to the oldest waiting calls, and decline the rest.
+
+        One message may hold several offers, of which ``early`` are for busy slots. The free slots are used first. For
+        example, with three offers and ``early=1``, two calls become ``OFFERED``, and the third becomes ``EARLY``.
+        """
         left, self.slots, self.room, self.cost, early = offer  # ``left`` counts the offers that are still unused.
         if not left:  # An offer for no calls says that the node is full.
             for backlog in list(self.backlogs):
@@ -253,6 +257,18 @@ class RemoteSlots:
 class Backlog:
     """The waiting calls of one client that can use the same workers.
 
+    A backlog does not involve all workers from the start. To *consider* a worker is to find out how it can be reached,
+    and the backlog's *width* is the number of considered workers. Each worker of ``_nodes`` is in one of four states::
+
+        state           recorded in                 meaning
+        not considered  _nodes only                 the backlog ignores the worker so far
+        asked           _considered and _asked      the worker has the backlog's demand, and will make offers
+        direct          _considered and _direct     the worker makes no offers, and gets calls from _serve_directly
+        on hold         _considered only            the worker is being dialled, unreachable, or at the client's limit
+
+    ``_consider`` puts a worker into one of the last three states, and ``drop`` returns it to the first. ``_widen``
+    considers more workers. When the last call leaves, all workers are dropped.
+
     Args:
         workers: the workers that the calls can use.
         rng: chooses which of them to ask.
@@ -270,8 +286,7 @@ class Backlog:
         self._nodes: tuple[NodeInfo, ...] = ()
         """All usable workers."""
         self._considered: dict[str, tuple[NodeInfo, RemoteSlots | Reach]] = {}
-        """The workers that this backlog has *considered* so far, by id, and how each can be reached. A considered
-        worker is in ``_asked``, in ``_direct``, or in neither if it cannot take a call now."""
+        """The considered workers by id, and how each can be reached."""
         self._asked: dict[RemoteSlots, None] = {}
         """The slots of the considered workers that have this backlog's demand."""
         self._direct: dict[str, tuple[NodeInfo, Reach]] = {}
@@ -284,7 +299,7 @@ class Backlog:
         """When the demand was last repeated, or else the time of the first review."""
         self._best_pace = _BestPace()
         self.wanted: int = 0
-        """The offers to ask for: the number of calls, rounded up to a power of two so that it seldom changes."""
+        """The offers to ask for. It doubles when the calls outgrow it, so it seldom changes. 0 without calls."""
         self.reported: int = 0
         """The number of waiting calls plus the calls that a batch has yet to make, at the last review."""
 
