@@ -13,9 +13,20 @@ The node writes each call to the process's socket, where the call may wait for l
 serial number that the process must read before it starts the call (``claims.py``). The node can read the remaining
 claims itself. It thereby *takes back* the calls that have not started, and can safely give them to another process.
 
-A process that starts none of its waiting calls is *stalled*, for example because a handler holds the GIL. After a long
-stall it is *frozen*. Both are independent of the state. A *job* is a call of a method with ``concurrency``. A *plain*
-call has a handler that is not async, and runs in a thread. A call with a *key* is routed to the process with its state.
+Claims are read in their order, so the unanswered calls are the started ones, followed by the *backlog* of waiting ones.
+
+In any state, a process can also *stall*, for example because a handler holds the GIL. The supervisor calls
+``check_progress`` regularly, which finds these stages:
+
+1. *Stalled* (``stalled_since``): the process had a backlog at two checks in a row, and has started no call in between.
+   The supervisor may call ``take_back``, so that other processes of this node run the backlog.
+2. *Frozen* (``is_frozen``): the stall has lasted for ``frozen_after`` seconds. If no other process can take the
+   backlog, the supervisor may call ``give_back`` once (``has_given_back``), so that the callers try other nodes.
+3. The stall ends when the process starts a call, sends a frame of a call, or reports its counters without a backlog.
+   ``stalled_since`` is reset immediately, and the two flags at the next check.
+
+A *job* is a call of a method with ``concurrency``. A *plain* call has a handler that is not async, and runs in a
+thread. Calls with the same *key* are routed to the same process, which keeps the application's data for that key.
 
 The rules of this file:
 
@@ -194,7 +205,10 @@ class WorkerProcess:
     kill_at = math.inf
     """When the supervisor kills the process if it has not exited."""
     failure = ""
-    """Why the process could not start, or why it has ended, as the rest of a sentence that begins with its name."""
+    """Why the process could not start, or why it has ended, as the rest of a sentence that begins with its name.
+
+    :meth:`kill` sets it before the process has ended. If it is still empty at the end, the exit code supplies it.
+    """
     is_misconfigured = False
     """Whether the cause of the failure is a setting, and not an error in the application."""
     lost: Sequence[Route] = ()
@@ -287,7 +301,7 @@ class WorkerProcess:
         self.jobs: dict[int, SentCall] = {}
         """The jobs among :attr:`calls`."""
         self.jobs_of: defaultdict[int | str, int] = defaultdict(int)
-        """The number of jobs, both by the number of their method and by the name of their service."""
+        """Counts each job twice: under its method (``Route.number``), and under its service (``Route.service``)."""
         self.cancelled: dict[int, float] = {}
         """When each cancelled call among :attr:`calls` was cancelled, by id, the earliest first."""
 
@@ -594,8 +608,8 @@ class WorkerProcess:
     def busy_threads(self, route: Route) -> int:
         """Return the number of calls that have a thread or wait for one, and so are ahead of a new call of a method."""
         busy = self._plain_calls - self._without_thread
-        # A job waits at its caller until this node offers it a slot. That job may be a nested call, so the calls that a
-        # nested call would overtake do not count as ahead of it.
+        # A job waits at its caller until this node offers it a slot, and it may be a nested call (one that a handler
+        # makes). A nested call overtakes some of the plain calls, so these are not ahead of the job.
         if route.method.concurrency:
             busy -= self._lendable
         return max(busy, 0)  # the reported numbers may be out of date
@@ -804,9 +818,9 @@ class WorkerProcess:
         self._without_thread = without_thread
         self._lendable = lendable
         self.loaded = {name: LoadedStatistics(*counts) for name, counts in loaded.items()}
-        # A cancelled call that runs a batch for other calls cannot stop, so its time to stop only counts from the end
-        # of that batch. The batches of the previous report may have run until now, so their owners count as cancelled
-        # now. Removing and adding an entry keeps the dict sorted by time.
+        # `has_overdue_handler` measures how long a cancelled call takes to stop. A call that runs a batch for other
+        # calls cannot stop before that batch ends, so its measurement starts again now. `_batch_owners` is still from
+        # the previous report, whose batches may have run until now. Removing and adding keeps the dict sorted by time.
         for call_id in self._batch_owners:
             if self.cancelled.pop(call_id, None) is not None:
                 self.cancelled[call_id] = trio.current_time()

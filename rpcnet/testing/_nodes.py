@@ -130,7 +130,21 @@ class Start:
 
 @attrs.define(eq=False)
 class Process:
-    """One life of a node or a program, or the scenario itself."""
+    """One life of a node or a program, or the scenario itself.
+
+    ``_processes.py`` records the life of a node or a program in this order:
+
+    1. ``start.over`` is set when the node has joined, the program has begun, or the process has ended before that.
+    2. ``is_dead`` becomes true only if the process is killed. Its tasks are frozen, and the host may get a new process.
+    3. ``is_unwound`` is set when all its tasks have ended. For a killed process, that is at the end of the run.
+
+    A program may or may not open a node, so ``SimulatedCluster.converged`` has to find out whether to wait for one. It
+    waits while any of these holds:
+
+    * ``may_open_node``: the program has opened no port yet, so nobody knows whether it will have a node.
+    * ``owes_node``, and no ``member``: the host had a node before its restart, so a new node is expected.
+    * ``nodes``, and no ``member``: the first node of the program is joining.
+    """
 
     name: str
     environment: SimulatedEnvironment
@@ -154,12 +168,9 @@ class Process:
     is_unwound: trio.Event = attrs.field(factory=trio.Event)
     """Set when all tasks of the process have ended."""
     may_open_node: bool = True
-    """Whether it is still unknown if the program will open a node, so that ``converged`` waits for the program.
-
-    This becomes false when the program opens its first port, or when ``converged`` has given up waiting for that.
-    """
+    """True until the program opens its first port, or until ``converged`` gives up waiting for that."""
     owes_node: bool = False
-    """Whether ``converged`` must wait for a node of this process, because the previous process of the host had one."""
+    """Whether the host had a node before this process. It becomes false when a node of the program has joined."""
     nodes: dict[Node, bool] = attrs.field(factory=dict)
     """The open nodes of the process, and whether each node has joined."""
     endpoints: WeakKeyDictionary[Any, None] = attrs.field(factory=WeakKeyDictionary)
@@ -231,12 +242,12 @@ class Process:
         for endpoint in self.endpoints:
             endpoint.close()
         for node in self.nodes:
-            node._assembly.hub.close()  # noqa: SLF001 - as above; the hub serves the subscriptions
+            node._assembly.hub.close()  # noqa: SLF001 - not public; the hub serves the subscriptions
 
     def drop_connections(self) -> None:
         """Free the connections of a dead process, which are half of its memory."""
         for endpoint in self.endpoints:
-            quic = endpoint._quic  # noqa: SLF001 - as above
+            quic = endpoint._quic  # noqa: SLF001 - not public
             now = self.environment.clock()
             quic.close(now, CLOSE_GOING_AWAY, "the process is dead")
             quic.on_timer(now + _LINGER)  # Pretend that much time has passed, so that QUIC forgets the connections.

@@ -77,7 +77,15 @@ class CodeCaller(Protocol):
 
 
 class CodeCheck:
-    """The code behind the results of one ``scatter``."""
+    """The code behind the results of one ``scatter``.
+
+    1. The ``scatter`` calls :meth:`watch` for each of its methods. From then on, the client's *pump*, which reads its
+       connections, passes the digest of each result to ``_on_result``. That notes the node in ``_nodes``.
+    2. If the files behind the digest are unknown, ``_ask`` fetches them. Meanwhile, the digest is in ``_asking``.
+    3. ``_learn`` stores the files in ``_codes``, and calls :meth:`warn` a moment later, unless the check has stopped.
+    4. At its end, the ``scatter`` calls :meth:`stop`. If it has not failed, it waits briefly until ``_asking`` is empty
+       (:meth:`wait_for_answers` or :meth:`block_for_answers`). Then it calls :meth:`warn` itself.
+    """
 
     def __init__(self) -> None:
         self._on_answered: Callable[[], object] | None = None
@@ -102,7 +110,7 @@ class CodeCheck:
     def watch(self, caller: CodeCaller, target: Target) -> None:
         """Begin to look at the results of a method that the ``scatter`` calls."""
         watcher = partial(self._on_result, caller, target)
-        self._nodes.setdefault(target.name, {})
+        self._nodes.setdefault(target.name, {})  # The name of a target is the pair (service, method).
         caller.pump.code_watchers[watcher] = None
         self._watchers.append((caller.pump, watcher))
         if self._is_stopped:  # Another thread has ended the `scatter`, and its `stop` may have missed this watcher.
@@ -192,7 +200,10 @@ class CodeCheck:
                 answered.wait(_ANSWER_TIMEOUT)
 
     def warn(self) -> None:
-        """Log the differences that are known, unless that has been done."""
+        """Log the known differences of the first service that has any.
+
+        Nothing is logged if this check has found differences before, or if any check has logged the same text lately.
+        """
         for service, copies in self._copies().items():
             if (differences := _differences(copies)) and next(self._warnings) == 0:
                 text = f"{service}: the results of a scatter come from different code. {differences}"

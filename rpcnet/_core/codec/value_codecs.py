@@ -11,10 +11,16 @@ two steps, between which the value is *packed data*: plain lists, dicts and scal
     value  --pack-->  packed data  --write-->  body  --read-->  packed data  --unpack-->  value
         conversion.py             cbor.py           cbor.py                conversion.py
 
+The two codecs can also share a message. The native codec then converts its ordinary parts, the *pieces* (``split.py``).
+So each direction has three code paths, which use these fields of ``Native``::
+
+             native alone   shared                                    Python alone
+    encode   `writer`       Python packs, then `packed` writes        Python packs and writes
+    decode   `reader`       `reader` reads, then `finishing` unpacks  Python reads and unpacks
+
 The rules of this file:
 
 * The native codec gets each message first, except for declared errors. If it declines, the Python codec takes over.
-  Even then, the native codec may convert the ordinary parts of the message, its *pieces*; see ``split.py``.
 * A *bulky* value has so many elements that encoding it would block the event loop; see ``bulky.py``. Encoding stops
   early at such a value, and starts again with a second codec, which is made for threads. With ``may_block=False``, it
   raises ``Bulky`` instead, and the caller tries again in a thread.
@@ -151,12 +157,12 @@ class ValueCodec(ABC):
             raise self._size_error(size)
         native = self._native
         value = native.reader.decode(body) if type(body) is bytes and size <= BULKY_BYTES else self._decode_long(body)
-        # `finishing` is usually empty. It is filled if the annotation has parts that only Python can convert, such as a
-        # class with a validator. The native reader then leaves those parts as packed data, for `_finish` to unpack.
+        # `finishing` has conversions only if the annotation has parts that need Python, such as a class with a
+        # validator. The native reader leaves those parts as packed data.
         if value is not NotImplemented and not native.finishing:
             return value  # The native codec has done all the work.
         try:
-            if value is not NotImplemented:  # The native codec has read the body, but has only finished the pieces.
+            if value is not NotImplemented:  # The codecs share the message: Python unpacks the remaining parts.
                 return self._finish(value)
             # The native codec has declined, so the Python codec reads and unpacks.
             value = self._method.read(body)
@@ -327,17 +333,20 @@ class ArgumentsCodec(ValueCodec):
         ]
 
     def _write(self, packed: Any, *, may_change: bool) -> bytes:
-        """Write the list of arguments. ``may_change`` is ignored: a caller may always modify its arrays later."""
+        """Write the list of arguments.
+
+        A caller may always modify its arrays later, so they are copied whatever ``may_change`` says. But the sizer does
+        not make the copies: it gets ``may_change=False``, and returns a ``Parts`` that refers to the caller's memory.
+        ``Parts.captured`` then copies the arrays, and lets equal arrays of several calls share one copy.
+        """
         if len(packed) > 1 and self._sizer.tally.count >= LARGE:  # `tally` has counted the values during packing.
             return self._write_each(packed)
         # A single argument is written alone, and the head of the list is added afterwards.
         body: bytes | Parts = self._sizer.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
         if isinstance(body, Parts):
-            # With `may_change=False`, the sizer has not copied the caller's arrays, although they may change. They are
-            # copied by `captured` instead, which lets equal arrays of several calls share one copy. A body that is too
-            # large needs no copy, because `encode` is about to refuse it. `after` prepends bytes.
+            # A body that is too large needs no copy, because `encode` is about to refuse it.
             body = body.captured() if len(body) <= self._max_bytes else body
-            return cast(bytes, body.after(_LIST_OF_ONE) if len(packed) == 1 else body)
+            return cast(bytes, body.after(_LIST_OF_ONE) if len(packed) == 1 else body)  # `after` prepends its argument.
         return _LIST_OF_ONE + body if len(packed) == 1 else body
 
     def _write_each(self, packed: Any) -> bytes:

@@ -62,13 +62,17 @@ def looks_isolated(outcomes: Sequence[tuple[str, bool]], accused_by_others: Sequ
 class Isolation:
     """Whether this node is cut off, and when it gives up the unreachable members.
 
-    Two times encode its state::
+    An isolation takes these steps:
 
-        not cut off                           `_gives_up_at` is infinite
-        cut off, nobody given up yet          both `_gives_up_at` and `_planned_at` are finite; set by `begin`
-        cut off, members have been given up   only `_gives_up_at` is finite; set by `give_up`, which is repeated
+    1. :meth:`begin` plans when to give up members first. It stores that time in ``_planned_at``, which no stall moves,
+       and in ``_gives_up_at``, which is the actual timer.
+    2. If this node stalls, :meth:`delay` moves the timer. If the detector is late for the timer, it calls
+       :meth:`postpone` once, to read the answers that may be waiting in its socket.
+    3. When the timer is due, :meth:`give_up` restarts the timer, and makes ``_planned_at`` infinite. Steps 2 and 3 then
+       repeat.
+    4. :meth:`end` may come after any step. It makes ``_gives_up_at`` infinite, which means "not cut off".
 
-    :meth:`end` returns to the first state from either of the others.
+    :meth:`take_end` reports whichever of steps 3 and 4 comes first.
     """
 
     def __init__(self) -> None:
@@ -81,8 +85,7 @@ class Isolation:
         self._unresolved_since: float | None = None
         """When the isolation began; None once :meth:`take_end` has reported its outcome."""
         self.is_postponed = False
-        """Whether the next decision to give up members was postponed because this node was late. The detector does
-        that only once for each decision, to read the answers that may be waiting in its socket."""
+        """Whether :meth:`postpone` was called since the last :meth:`begin` or :meth:`give_up`."""
         self._has_answered = False
         """Whether any member has answered during this isolation."""
         self._unreached: dict[str, None] = {}
@@ -163,7 +166,10 @@ class Isolation:
         self._unreached.pop(target, None)
 
     def give_up(self, members: Sequence[str], now: float) -> list[str]:
-        """Return the members to give up now, and schedule the next time."""
+        """Return the members to give up now, and schedule the next time.
+
+        If any member has answered during this isolation, these are the unreached members. Otherwise they are all.
+        """
         self._gives_up_at = now + self._interval
         self.is_postponed = False
         self._planned_at = math.inf
