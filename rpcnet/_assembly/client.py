@@ -214,8 +214,9 @@ class ClientAssembly:
             listed = "; ".join(f"{seed}: {answer}" for seed, answer in answers.items())
             raise JoinError(f"no {'relay' if relays else 'node'} of the cluster could be reached: {listed}", answers)
 
+        retry_addresses = None if is_required else addresses
         follower = self._create_follower(
-            endpoints, book, routes, answers, keeps_trying=None if is_required else addresses, begins_after=begins_after
+            endpoints, book, routes, answers, retry_addresses=retry_addresses, begins_after=begins_after
         )
         # Usually, entering waits until a node is followed. With `begins_after`, the caller waits for that itself.
         async with serving(follower, follower.enter if begins_after is None else trio.lowlevel.checkpoint):
@@ -229,7 +230,7 @@ class ClientAssembly:
         routes: list[Route],
         answers: dict[str, str],
         *,
-        keeps_trying: list[str] | None,
+        retry_addresses: list[str] | None,
         begins_after: trio.Event | None,
     ) -> ClusterFollower:
         """Create the client's registry, and the follower that fills it.
@@ -239,7 +240,7 @@ class ClientAssembly:
             book: the sources of the seeds, which the follower queries again later.
             routes: the routes to try first.
             answers: what has gone wrong with each seed so far.
-            keeps_trying: the addresses to keep trying if no route answers; None to give up in that case.
+            retry_addresses: the addresses to keep trying if no route answers; None to give up in that case.
             begins_after: as for :meth:`connect_cluster`.
         """
         supervision = SupervisionConfig()
@@ -249,7 +250,7 @@ class ClientAssembly:
         self._demand = UnseenDemand()  # Counts the calls that wait in this client, and that no serving node knows of.
         follower = ClusterFollower(
             endpoints=endpoints,
-            keeps_trying=keeps_trying,
+            keeps_trying=retry_addresses,
             keep_tunnel=self._keep_tunnel,
             begins_after=begins_after,
             book=book,

@@ -307,11 +307,11 @@ class WaitingCalls:
         counts = Counter[str]()
         is_method_reported = dict[tuple[str, str], bool]()
         for group in self.groups.values():
-            name = group.target.name
+            name = group.target.name  # the service's name and the method's name
             is_reported = group.backlog.reports_to is not None
-            # A service gets an entry even if its count is zero, which shows that calls are waiting. `name` is the pair
-            # of the service's name and the method's name.
-            counts[name[0]] += 0 if is_reported or self.is_exported else len(group.backlog)
+            is_visible = is_reported or self.is_exported
+            # A service gets an entry even if its count is zero, which shows that calls are waiting.
+            counts[name[0]] += 0 if is_visible else len(group.backlog)
             is_method_reported[name] = is_reported or is_method_reported.get(name, False)
         # A report to a worker includes the items that a `scatter` has yet to send. So these items only count here if
         # calls of their method are waiting, and no group of that method reports to a worker.
@@ -352,7 +352,8 @@ class WaitingCalls:
         # The reason is only worked out when a report is almost due. Until then, `BUSY` stands in for it.
         why = self._explain(group) if now >= method.report_at - LASTING else Explanation(WaitReason.BUSY)
         earlier_why, since = group.stands_for
-        if (why.reason, why.node) != (earlier_why.reason, earlier_why.node):
+        has_reason_changed = (why.reason, why.node) != (earlier_why.reason, earlier_why.node)
+        if has_reason_changed:
             group.stands_for = why, now
         elif why.reason is not WaitReason.BUSY and now >= max(method.report_at, since + LASTING):
             # One message covers all groups of the method that wait for the same reason.

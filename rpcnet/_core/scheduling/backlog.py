@@ -195,9 +195,10 @@ class RemoteSlots:
             backlog = min(self.backlogs, key=Backlog.first_order)  # This backlog has the oldest waiting call.
             node = self.backlogs[backlog]
             job = backlog.oldest()
-            # The last ``early`` offers are for busy slots. Without a known cost, nobody can tell when such a slot will
-            # be free. If another worker is idle meanwhile, the call could miss a deadline that it would meet there.
-            is_risky = left <= early and not self.cost and backlog.has_unused_slots(besides=self)
+            is_early = left <= early  # Only offers for busy slots are left.
+            # Without a known cost, nobody can tell when a busy slot will be free. If another worker is idle meanwhile,
+            # the call could miss a deadline that it would meet there.
+            is_risky = is_early and not self.cost and backlog.has_unused_slots(besides=self)
             if backlog.workers.is_at_limit(node):
                 backlog.on_worker(node)  # This withdraws the backlog's demand from a worker at the client's limit.
             elif job.deadline != math.inf and (is_risky or not backlog.workers.admits(job, node)):
@@ -208,8 +209,7 @@ class RemoteSlots:
                 self.request_bytes = len(job.body)
                 left -= 1
                 backlog.remove(job)
-                # ``left`` now excludes this offer, so ``left < early`` means that it was among the last ``early`` ones.
-                job.move(JobState.EARLY if left < early else JobState.OFFERED, self)
+                job.move(JobState.EARLY if is_early else JobState.OFFERED, self)
                 backlog.workers.wake(job, node)
 
         # The node must hear of declined offers and of the end of the demand. With large requests, the demand also
@@ -293,8 +293,8 @@ class Backlog:
         """The considered workers that take calls without offers."""
         self._with_deadline = 0
         """How many of the calls have a deadline."""
-        self._quick_width = 0
-        """Up to this number, more workers are considered as soon as one is full, without waiting for a review."""
+        self._max_width_on_full = 0
+        """The width up to which :meth:`on_full` considers more workers, without waiting for a review."""
         self._repeated_at = math.inf
         """When the demand was last repeated, or else the time of the first review."""
         self._best_pace = _BestPace()
@@ -329,8 +329,8 @@ class Backlog:
             self._with_deadline += 1
             # The best pace is remembered for a fifth (``GRACE``) of the time that calls have until their deadline.
             self._best_pace.period = GRACE * (call.deadline - now)
-        if not self.wanted:
-            # This is the first call.
+        is_first_call = not self.wanted
+        if is_first_call:
             self._nodes = self.workers.usable()
         if preferred is not None and not any(node is preferred for node in self._nodes):
             preferred = None  # This backlog cannot use that worker.
@@ -346,7 +346,7 @@ class Backlog:
         # adds no worker, because it also gives the calls to the workers that need no offers.
         if preferred is not None:
             self._consider(preferred)
-        self._quick_width = len(self._considered) + _QUICK_WIDTH
+        self._max_width_on_full = len(self._considered) + _QUICK_WIDTH
         width = len(self._considered) if preferred else len(self._considered) + 2
         self._widen(len(self._nodes) if self._policy is None else width)
 
@@ -444,7 +444,7 @@ class Backlog:
 
     def on_full(self) -> None:
         """Ask more workers, because one has no room."""
-        self._widen(min(len(self._considered) + 2, self._quick_width))
+        self._widen(min(len(self._considered) + 2, self._max_width_on_full))
 
     def _widen(self, width: int) -> None:
         """Consider further random workers, up to ``width`` in total. Then give calls to those that make no offers."""
