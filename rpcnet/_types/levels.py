@@ -213,7 +213,7 @@ def _describe_class(cls: type) -> Annotation:
             # A generic class without type arguments, such as `Page` for `Page[T]`. `unspecified` returns what `T` then
             # stands for: its default, its constraints, its bound, or `Any`. That type may restrict its values, as
             # `Annotated[int, Field(gt=0)]` does. If pydantic has built the class, pydantic checks this restriction.
-            # Otherwise rpcnet must check it, which `_unspecified` prepares.
+            # Otherwise rpcnet must check it, so `_unspecified` returns the same type with the checks attached.
             default_argument = unspecified if has_validator(cls) else _unspecified
             return _describe_generic(cls, tuple(map(default_argument, parameters)))
         return Annotation(Form.CLASS, cls)
@@ -226,7 +226,7 @@ def _describe_class(cls: type) -> Annotation:
 
 @functools.cache  # Constraints are compared by identity, so each call must return the same objects.
 def _unspecified(parameter: Any) -> Any:
-    """Return what a type variable stands for if no type is given, with its constraints ready for use."""
+    """Like ``unspecified``, but attach the restrictions of the resulting type, so that rpcnet checks its values."""
     annotation = unspecified(parameter)
     # `with_constraints` returns None if there are no constraints. With `converts=False`, they only check values. Its
     # `default` would be a value that is exempt from them, and a type variable has no such value.
