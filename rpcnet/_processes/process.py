@@ -86,7 +86,7 @@ log = logging.getLogger("rpcnet.node")
 _CALL_IDS = 1 << 32
 """A frame has 32 bits for the id of a call, which is the call's claim modulo this number."""
 _STATE = FrameKind.STATE  # in Python 3.11, looking up a member of an enum is slow
-_OF_STREAMS = (ITEM, FrameKind.CREDIT)
+_STREAM_FRAMES = (ITEM, FrameKind.CREDIT)
 """The frames that belong to a stream, and do not end its call."""
 _WARNING_INTERVAL = 60.0
 _EXIT_TIMEOUT = 5.0
@@ -235,7 +235,7 @@ class WorkerProcess:
 
     The supervisor reads this to decide whether jobs could wait for the start of a successor.
     """
-    _last_keyed = 0
+    _last_keyed_claim = 0
     """The claim of the latest call with a key; 0 if there has been none."""
     _plain_calls = 0
     """The number of unanswered calls whose handlers run in threads."""
@@ -575,7 +575,7 @@ class WorkerProcess:
             key_slot, spill_over = call.affinity
             key = key_slot << 16 | spill_over
             # `issued` is now the claim of this call. `has_keyed_backlog` checks whether the process has read it.
-            self._last_keyed = self._claims.issued
+            self._last_keyed_claim = self._claims.issued
         prefix = header(call, claim).encode()
         request: object = call.body
         if type(request) is Spliced:  # Parts of the arguments are in shared memory, and are passed as descriptors.
@@ -645,13 +645,13 @@ class WorkerProcess:
     @property
     def owns_keys(self) -> bool:
         """Whether the process has ever had a call with a key."""
-        return self._last_keyed > 0
+        return self._last_keyed_claim > 0
 
     @property
     def has_keyed_backlog(self) -> bool:
         """Whether there are calls with a key that the process has not started."""
         last_read_claim = self._claims.issued - self._claims.unclaimed
-        return self._last_keyed > last_read_claim
+        return self._last_keyed_claim > last_read_claim
 
     def waiting_calls(self) -> Counter[str]:
         """Return, by service, how many calls the process has not started, or has last reported as waiting inside it."""
@@ -758,7 +758,7 @@ class WorkerProcess:
                 continue  # The call was taken back.
             if kind == RESULT:
                 self._take_result(sent.call, frame)
-            elif kind not in _OF_STREAMS:
+            elif kind not in _STREAM_FRAMES:
                 error = status_error_of(frame)
                 self._end_call(frame.call_id, error).fail(error)
             elif isinstance(sent.response, UnaryResponse):

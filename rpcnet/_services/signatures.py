@@ -337,7 +337,10 @@ def _check_streams(hints: Mapping[str, Any], kind: Kind, where: str) -> None:
     """Reject plain iterators in a function that runs in the event loop, and async iterators in a thread."""
     runs_in_thread = kind is Kind.THREAD
     for name, annotation in hints.items():
-        if not is_stream(annotation) or is_plain_stream(annotation) == runs_in_thread:
+        if not is_stream(annotation):
+            continue
+        is_made_for_threads = is_plain_stream(annotation)
+        if is_made_for_threads == runs_in_thread:
             continue
         location = _location(where, name)
         item = show(_stream_item(annotation, location))
@@ -469,21 +472,21 @@ def check_override(cls: type, contract: type, method: MethodDefinition, marks: S
         raise ConfigError(
             f"{_location(where, name)} is at another position than in {contract.__name__}, which has {order}"
         )
-    # The override's own options decide where it runs. Without any @rpc, it keeps the contract's choice of asyncio.
-    mark = marks[0] if marks else Mark(asyncio=method.kind is Kind.ASYNCIO)
-    _check_promises(mark, method, contract.__name__, where)
-    kind = _kind(function, method.shape, mark, where)
-    _check_streams(_streams_of(cls, function, kind), kind, where)
+    # The most derived @rpc decides where the override runs. Without any, it keeps the contract's choice of asyncio.
+    nearest_mark = marks[0] if marks else Mark(asyncio=method.kind is Kind.ASYNCIO)
+    _check_caller_options(nearest_mark, method, contract.__name__, where)
+    kind = _kind(function, method.shape, nearest_mark, where)
+    _check_streams(_override_hints(cls, function, kind), kind, where)
     # Every `allow` applies. For `concurrency` and `timeout`, the most derived class that sets the option wins.
-    allow = functools.reduce(both, [mark.allow for mark in marks], method.allow)
-    concurrency = next((mark.concurrency for mark in marks if mark.concurrency is not None), method.concurrency)
-    timeout = next((mark.timeout for mark in marks if mark.timeout is not None), method.timeout)
+    allow = functools.reduce(both, [each.allow for each in marks], method.allow)
+    concurrency = next((each.concurrency for each in marks if each.concurrency is not None), method.concurrency)
+    timeout = next((each.timeout for each in marks if each.timeout is not None), method.timeout)
     return attrs.evolve(
         method, kind=kind, allow=allow, concurrency=_concurrency(function, concurrency, where), timeout=timeout
     )
 
 
-def _streams_of(cls: type, function: Callable[..., Any], kind: Kind) -> Mapping[str, Any]:
+def _override_hints(cls: type, function: Callable[..., Any], kind: Kind) -> Mapping[str, Any]:
     """Return the annotations of an override that :func:`_check_streams` has to check.
 
     For an override that runs in a thread, these are all annotations, and otherwise only the annotation of the result.
@@ -518,21 +521,25 @@ def _check_result_shape(
         where: the class and the method.
         is_wrapped: whether ``@rpc`` has wrapped the override for local calls.
     """
-    streams = answers_with_stream(function)  # None if the annotation cannot be read.
+    returns_stream = answers_with_stream(function)  # None if the annotation cannot be read.
     if method.shape.streams_results:
         # Only an annotation proves that the result is not a stream, so an override without one is accepted.
-        if "return" in own_annotations(function) and streams is False:
+        if "return" in own_annotations(function) and returns_stream is False:
             raise ConfigError(f"{where}: must be a generator or return an iterator, {like}")
         return
-    # A plain def without @rpc would work on a server, but could not be awaited on the service object itself. So it may
-    # only override another plain def.
-    is_allowed = inspect.iscoroutinefunction(function) or is_wrapped or method.kind is Kind.THREAD
-    if streams or not is_allowed:
+    # The contract returns one value. A plain def without @rpc would work on a server, but could not be awaited on the
+    # service object itself. So it may only override another plain def.
+    is_awaitable = inspect.iscoroutinefunction(function) or is_wrapped
+    is_allowed = is_awaitable or method.kind is Kind.THREAD
+    if returns_stream or not is_allowed:
         raise ConfigError(f"{where}: must be an async def, {like}")
 
 
-def _check_promises(mark: Mark, method: MethodDefinition, contract: str, where: str) -> None:
-    """Reject an override with an option that callers would have to know, since callers only see the contract."""
+def _check_caller_options(mark: Mark, method: MethodDefinition, contract: str, where: str) -> None:
+    """Reject an override with an option that callers would have to know, since callers only see the contract.
+
+    An override may repeat ``idempotent``, ``key``, ``spill_over`` and ``raises``, but may not add to or change them.
+    """
     if mark.idempotent and not method.idempotent:
         raise ConfigError(f"{where}: idempotent=True belongs to {contract}.{method.name}, where callers see it")
     rule = method.key

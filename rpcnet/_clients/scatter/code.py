@@ -132,7 +132,8 @@ class CodeCheck:
         """
         by_digest = self._nodes[target.name]
         node = session.peer_name or ""
-        if node in by_digest.get(digest, ()) or not _may_serve(session, caller, target):
+        is_noted = node in by_digest.get(digest, ())
+        if is_noted or not _may_serve(session, caller, target):
             return
         if digest not in by_digest and len(by_digest) >= _MAX_DIGESTS:
             return
@@ -205,7 +206,11 @@ class CodeCheck:
         Nothing is logged if this check has found differences before, or if any check has logged the same text lately.
         """
         for service, copies in self._copies().items():
-            if (differences := _differences(copies)) and next(self._warnings) == 0:
+            differences = _differences(copies)
+            if not differences:
+                continue
+            is_first_warning = next(self._warnings) == 0
+            if is_first_warning:
                 text = f"{service}: the results of a scatter come from different code. {differences}"
                 if _claim_warning(text):
                     log.warning("%s. Copy the code to the nodes, and run 'rpcnet reload --wait' or restart them", text)
@@ -247,7 +252,9 @@ def _may_serve(session: ClientSession, caller: CodeCaller, target: Target) -> bo
         node_id = session.peer_hello and session.peer_hello.node_id
         return target.node in (session.peer_name, node_id)
     # Without a selector, the `scatter` may use any node that has the service.
-    return not target.where.terms or any(node.name == session.peer_name for node in caller.workers_of(target))
+    if not target.where.terms:
+        return True
+    return any(node.name == session.peer_name for node in caller.workers_of(target))
 
 
 def _code_in(described: Any) -> Code:

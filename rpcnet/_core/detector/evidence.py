@@ -37,10 +37,10 @@ from .probe_schedule import Peers
 from .prober import Cycle
 from .suspicion import REFUSED_PHI, SuspicionTable
 
-# A node can only seem cut off once it has probed `_LEAST_TARGETS` members. If there are fewer, it must have probed all
-# of them, and at least `_FEWEST_TARGETS`.
-_LEAST_TARGETS = 5
-_FEWEST_TARGETS = 2
+# A node can only seem cut off once it has probed `_ENOUGH_TARGETS` members. If there are fewer, it must have probed all
+# of them, and at least `_MIN_TARGETS`.
+_ENOUGH_TARGETS = 5
+_MIN_TARGETS = 2
 _MOST_INTERVALS_OVERDUE = 4  # Short stalls postpone giving up members by at most this many times the usual wait.
 
 
@@ -52,7 +52,8 @@ def looks_isolated(outcomes: Sequence[tuple[str, bool]], accused_by_others: Sequ
         accused_by_others: the targets that other nodes accuse too.
         n_others: the number of other members.
     """
-    if len(outcomes) < max(_FEWEST_TARGETS, min(_LEAST_TARGETS, n_others)):
+    n_needed = max(_MIN_TARGETS, min(_ENOUGH_TARGETS, n_others))
+    if len(outcomes) < n_needed:
         return False
     failed = [target for target, has_failed in outcomes if has_failed]
     supported = [target for target in failed if target in accused_by_others]
@@ -82,7 +83,7 @@ class Isolation:
         """The seconds from the start of the isolation to giving up members, and from then to the next time."""
         self._planned_at = math.inf
         """When a node without stalls would first give up members; infinite once it has done so."""
-        self._unresolved_since: float | None = None
+        self._unreported_since: float | None = None
         """When the isolation began; None once :meth:`take_end` has reported its outcome."""
         self.is_postponed = False
         """Whether :meth:`postpone` was called since the last :meth:`begin` or :meth:`give_up`."""
@@ -106,11 +107,11 @@ class Isolation:
 
         In the second case, this node is still cut off. The event only says that the detector has reached a decision.
         """
-        since = self._unresolved_since
-        # The event has been returned already, or this node is still cut off and has given up nobody yet.
+        since = self._unreported_since
+        # With `since` at None, there is no isolation to report. With a finite `_planned_at`, nobody was given up yet.
         if since is None or (self.is_on and self._planned_at < math.inf):
             return []
-        self._unresolved_since = None
+        self._unreported_since = None
         return [IsolationEnded(since, at=now)]
 
     def begin(self, failed: Sequence[str], give_up_after: float, now: float) -> None:
@@ -119,7 +120,7 @@ class Isolation:
         self._planned_at = now + give_up_after
         self._gives_up_at = now + give_up_after
         self.is_postponed = False
-        self._unresolved_since = now
+        self._unreported_since = now
         self._has_answered = False
         self._unreached = dict.fromkeys(failed)
 
@@ -130,21 +131,25 @@ class Isolation:
     def delay(self, lag: float, now: float, *, judge_from: float, is_long: bool) -> None:
         """Postpone giving up members because this node has stalled for ``lag`` seconds.
 
-        A short stall pauses the clock, and a long stall restarts it. But a node that keeps stalling must give up the
-        members eventually, or it would never ask for the external lease with which ``LeaseQuorum`` decides a partition.
-        So once the planned time has passed, a long stall only leaves time for new probes, and short stalls only count
-        for a limited time. These limits apply until members are first given up. From then on, ``_planned_at`` is
-        infinite, and every stall counts in full.
+        A stall counts in full only up to a limit::
+
+            stall   its limit                                       within the limit     beyond the limit
+            long    it began before `_planned_at`                   restarts the timer   pauses it; new probes get time
+            short   it ended by `_planned_at` plus four intervals   pauses the timer     is ignored
+
+        The limits exist because a node that keeps stalling must give up the members eventually. Otherwise it would
+        never ask for the external lease with which ``LeaseQuorum`` decides a partition. Once members have been given
+        up, ``_planned_at`` is infinite, so every stall is within its limit.
 
         ``judge_from`` is the time by which the datagrams that have waited during the stall will have been read.
         """
         if not self.is_on:
             return
-        if is_long and now - lag < self._planned_at:  # A long stall that began before the planned time: start again.
+        if is_long and now - lag < self._planned_at:  # A long stall that began before the planned time: restart.
             self._gives_up_at = now + self._interval
-        elif is_long:  # A later long stall: pause the clock, and leave at least a quarter of the wait for new probes.
+        elif is_long:  # A later long stall: pause the timer, and leave at least a quarter of the wait for new probes.
             self._gives_up_at = max(self._gives_up_at + lag, now + self._interval / 4)
-        elif now <= self._planned_at + _MOST_INTERVALS_OVERDUE * self._interval:  # A short stall: pause the clock.
+        elif now <= self._planned_at + _MOST_INTERVALS_OVERDUE * self._interval:  # A short stall: pause the timer.
             self._gives_up_at = max(self._gives_up_at + lag, judge_from)
 
     def postpone(self, at: float) -> None:
