@@ -9,7 +9,8 @@ member table (the *roster*), and is queued for gossip in turn.
 
 These terms are used below:
 
-* A member is *present* if it is alive or suspect.
+* A member is *present* if it is alive or suspect, and otherwise *gone*.
+* An *arrival* is a record that would make a node present here: the node has joined, or has come back.
 * A node is *new* for half a minute after it has joined. A cluster is *large* if more than ``MUCH_NEWS`` members are
   present. The same constant also says how many updates in the gossip queue count as much news.
 * Every node regularly sends a *refresh*, a short sign of life. Each sign of life renews the node's *lease*, which lasts
@@ -117,41 +118,41 @@ class RecordIntake:
     ) -> list[Effect]:
         """Process a record of any node; news is passed on, unless ``is_quiet``.
 
-        If the record arrived by gossip, ``encoded`` has the bytes of its update; for a record from an exchange, it is
-        empty. The bytes are passed on unchanged if this node has nothing to add to them.
+        ``encoded`` has the bytes of the record's update if the record arrived by gossip, and is otherwise empty. So it
+        also serves as the test for "arrived by gossip".
         """
         if record.id == self._roster.local.id:
             return self._own.receive(record, origin.at)
         member = self._roster.get(record.id)
-        # An *arrival* is a record that would make a node present here: the node has joined, or has come back.
         is_arrival = record.is_present and (member is None or not member.record.is_present)
         # Even a fresh suspicion may be about a node that is long gone; the module's docstring has an example.
         is_unknown_suspect = member is None and record.state is NodeState.SUSPECT
-        is_old_arrival = is_arrival and origin.age and origin.age > self._fresh_for  # An age of 0.0 is always fresh.
+        is_old_arrival = is_arrival and origin.age and origin.age > self._fresh_age  # An age of 0.0 is always fresh.
         if is_unknown_suspect or is_old_arrival:
             # The record may be about a node that is long gone, so it must be verified first. But when hundreds of nodes
             # start at once on a busy machine, most news arrives late. So a new node verifies only a few gossiped
             # records, and none in a large cluster. It drops the others, and lets its next exchange come sooner.
             is_crowded = self._roster.n_present > MUCH_NEWS or len(self._checks) >= _MAX_CHECKS_IF_NEW
-            if encoded and is_crowded and self._syncs.is_new(origin.at):
+            is_dropped = encoded and is_crowded and self._syncs.is_new(origin.at)
+            if is_dropped:
                 self._syncs.count_turnover(origin.at)
             else:
                 self._checks.add(record, origin.at)
             return []
 
         # Merge the record. `apply` returns None if it has nothing new. The values from before show what has changed.
-        n_failed = self._roster.n_failed
+        old_n_failed = self._roster.n_failed
         old = None if member is None else member.record
         old_digest = b"" if old is None else old.digest
         old_boot = 0 if old is None else old.boot_id
-        events = self._roster.apply(self._completed(record, member), origin, accusations)
+        events = self._roster.apply(self._with_metadata(record, member), origin, accusations)
         if events is None:
             return []
 
         # The next exchange comes sooner after the return of a failed node, or many arrivals, restarts and failures.
-        if self._roster.n_failed < n_failed:
+        if self._roster.n_failed < old_n_failed:
             self._syncs.recovered(origin.at)
-        if not is_quiet and (is_arrival or record.boot_id > old_boot or self._roster.n_failed > n_failed):
+        if not is_quiet and (is_arrival or record.boot_id > old_boot or self._roster.n_failed > old_n_failed):
             self._syncs.count_turnover(origin.at)
         if old is None and self._roster.n_present == MUCH_NEWS + 1 and self._syncs.is_new(origin.at):
             # The cluster has just become large, so this new node stops gossiping arrivals, even the queued ones.
@@ -159,8 +160,12 @@ class RecordIntake:
         member = self._roster[record.id]
         self._store.update(record.id, old_digest, member.record.digest, origin.at)
 
-        # Pass the news on. It is only encoded again if the merge has changed the record, or accusations must be added.
-        if not (is_quiet or self._can_skip(record, old, origin.at, is_gossiped_arrival=is_arrival and bool(encoded))):
+        # Pass the news on. The received bytes are reused, unless the merge has changed the record, or accusations must
+        # be added.
+        is_withheld = is_quiet or self._can_skip(
+            record, old, origin.at, is_gossiped_arrival=is_arrival and bool(encoded)
+        )
+        if not is_withheld:
             is_as_received = encoded and member.record is record and not member.accusations
             update = encoded if is_as_received else encode_update(member.record, member.accusation_list())
             is_death = not member.record.is_present
@@ -172,9 +177,11 @@ class RecordIntake:
     ) -> bool:
         """Return whether news need not be passed on, because there is so much of it.
 
-        While much news waits, reports that a node's event loop has stalled are skipped. In a large cluster, a new node
-        always skips them, and also gossip about other nodes that have joined. When hundreds of nodes start at once,
-        each would repeat the news of all, although they compare their tables anyway.
+        News is *minor* if it only reports a stall or coordinates.
+
+        * A new node in a large cluster skips minor news and gossiped arrivals. Otherwise, when hundreds of nodes start
+          at once, each would repeat the news of all, although they compare their tables anyway.
+        * Any other node skips minor news while much news waits in its queue.
         """
         if self._roster.n_present > MUCH_NEWS and self._syncs.is_new(now):
             return is_gossiped_arrival or self._is_minor(record, old)
@@ -194,14 +201,14 @@ class RecordIntake:
         return (new.is_halted, new.is_following) == (known.is_halted, known.is_following)
 
     @property
-    def _fresh_for(self) -> float:
+    def _fresh_age(self) -> float:
         """Maximum age of fresh gossip: twice the time in which it spreads."""
         config = self._config
         return 2.0 * dissemination_time(
             config.gossip_interval, config.gossip_fanout, self._roster.n_present, _FRESH_LOSS
         )
 
-    def _completed(self, record: MemberRecord, member: Member | None) -> MemberRecord:
+    def _with_metadata(self, record: MemberRecord, member: Member | None) -> MemberRecord:
         """Fill in the tags and services of a record that only has their digest, because they are too large for gossip.
 
         Until they have been fetched (``metadata.py``), the previous tags and services are kept.
@@ -241,9 +248,9 @@ class RecordIntake:
         was_alone = not self._roster.peers()
         effects: list[Effect] = []
         has_gap = False  # Whether the exchange brought news that gossip should have brought.
-        # From this age on, a gone node that is unknown here is not added. It is half the time for which gone nodes are
-        # kept, with that time capped at `MAX_AGE`, because an exchange cannot express a greater age.
-        forgettable = min(self._config.dead_reap_after, MAX_AGE) / 2
+        # Gone nodes are kept for `dead_reap_after`, but an exchange cannot express an age above `MAX_AGE`.
+        kept_for = min(self._config.dead_reap_after, MAX_AGE)
+        long_gone_after = kept_for / 2
         lease = self.lease
         for item in heard:
             # Skip the records that cannot change anything here. Decoding is cached, so a record that was received
@@ -252,11 +259,11 @@ class RecordIntake:
             if member is not None and member.record is item.record:
                 continue
             record = item.record if member is None else _as_reported(item.record, member)
-            is_present = member is not None and member.record.is_present
-            if member is not None and is_present and not supersedes(record, member.record):
+            is_present_here = member is not None and member.record.is_present
+            if member is not None and is_present_here and not supersedes(record, member.record):
                 continue
-            is_history = not record.is_present and not is_present  # Neither side counts the node as a member.
-            if is_history and item.age >= forgettable and member is None:
+            is_gone_for_both = not record.is_present and not is_present_here
+            if is_gone_for_both and item.age >= long_gone_after and member is None:
                 # The node has long been gone, and is not in this roster. Adding it would undo the forgetting here, only
                 # because the sender has not forgotten it yet.
                 continue
@@ -267,7 +274,7 @@ class RecordIntake:
             is_newer = is_news(record, None if member is None else member.record)
             # A node that was alone passes nothing on, because all other nodes know these records already. Nor is it
             # worth gossiping a node that is gone for both sides, or a record in which only the vitals are newer.
-            is_quiet = was_alone or is_history or not is_newer or (is_spread and member is None)
+            is_quiet = was_alone or is_gone_for_both or not is_newer or (is_spread and member is None)
             record_effects = self.receive(record, origin, (), is_quiet=is_quiet)
             has_gap = has_gap or bool(record_effects and is_newer)
             effects += record_effects
@@ -295,7 +302,7 @@ class RecordIntake:
         effects = list[Effect]()
         for node_id in self._store.answered(fetch, bodies, now):
             member = self._roster[node_id]  # always found: the store drops a node when the roster forgets it
-            events = self._roster.complete(member, self._completed(member.record, member), origin)
+            events = self._roster.complete(member, self._with_metadata(member.record, member), origin)
             effects += [Emit(event) for event in events]
         return effects
 

@@ -13,7 +13,7 @@ In such a report, the reporting node is the *observer*, and the node that the re
 *incarnation* grows whenever the node refutes a suspicion.
 
 One thing that is measured is a *false death*: a node is declared failed although it is running. A long pause or a
-partition makes that unavoidable, so each of them *excuses* such declarations for a while.
+partition makes that unavoidable, so each of them *excuses* such declarations while it lasts, and for a while after it.
 
 The rules of this file:
 
@@ -65,7 +65,7 @@ _BACKLOG = 256
 """How many datagrams a paused host keeps. Linux's default socket buffer has 208 KiB, and charges 832 bytes for each."""
 _OVER_STREAMS = frozenset({OpenSync, FetchMetadata, AskOverStream})
 """The effects that open a stream."""
-_HINDSIGHT = 30.0
+_EXCUSED_AFTERWARDS = 30.0
 """For this many seconds after a long pause or a partition, false deaths are still excused."""
 _MAX_STREAMS = 8
 """How many streams one node may have open at a time."""
@@ -95,7 +95,16 @@ class Note:
 
 @attrs.define(eq=False, slots=True)
 class Host:
-    """One life of a node, from a start to its end. A restart creates another object with the same number."""
+    """One life of a node, from a start to its end. A restart creates another object with the same number.
+
+    Three flags give the state of the host. ``is_up`` is checked first, because a host may end during a pause::
+
+        state     flags                    entered by                 a datagram for the host
+        running   is_up                    World.start, _resume       is handled (late, if the world is overloaded)
+        paused    is_up, is_paused         World.pause                waits in `backlog`
+        ended     not is_up                World.crash, World.leave   is lost
+        killed    not is_up, refuses       World.kill                 is answered with "port unreachable"
+    """
 
     number: int
     address: str
@@ -114,7 +123,7 @@ class Host:
     is_paused: bool = False
     stalled_at: float = 0.0
     """The time at which the latest pause began."""
-    ill_until: float = -math.inf
+    excused_until: float = -math.inf
     """Until this time, a long pause of this node excuses false deaths: its own, and those that it declares."""
     backlog: list[Callable[[], None]] = attrs.field(factory=list)
     """What has arrived during the pause, as actions to run when the node resumes."""
@@ -192,8 +201,8 @@ class World:
         """The latest sequence number. Events with the same time happen in the order in which they were added."""
         self._trace = 0
         """The running hash of all events."""
-        self._cut_until = -math.inf
-        """The time until which a partition excuses every wrong declaration of death."""
+        self._partition_excuses_until = -math.inf
+        """The time until which a partition excuses every false death; infinity while the partition lasts."""
         self._processor: Processor[Host] | None = None
         """Delays the work of all nodes; None unless the world is overloaded."""
         self._streams = Streams(self)
@@ -336,7 +345,7 @@ class World:
         host.is_paused = True
         host.stalled_at = self.now
         if seconds > self.config.detector.pause_tolerance:  # The detector only promises to tolerate shorter pauses.
-            host.ill_until = self.now + seconds + _HINDSIGHT
+            host.excused_until = self.now + seconds + _EXCUSED_AFTERWARDS
         self.at(self.now + seconds, lambda: self._resume(host, handler))
 
     def when_running(self, host: Host, action: Callable[[], None]) -> None:
@@ -376,14 +385,13 @@ class World:
     def partition(self, *groups: Iterable[int]) -> None:
         """Block all traffic between groups of nodes."""
         self.network.partition(*map(tuple, groups))
-        self._cut_until = math.inf
+        self._partition_excuses_until = math.inf
 
     def unite(self) -> None:
         """End a partition. Links that :meth:`block` has blocked stay blocked."""
         self.network.unite()
-        # During a partition, `_cut_until` is infinite, so false deaths are now excused for `_HINDSIGHT` more seconds.
-        # If there was no partition, `_cut_until` is already lower, and `min` leaves it unchanged.
-        self._cut_until = min(self._cut_until, self.now + _HINDSIGHT)
+        # `min` only shortens an excuse, so this call excuses nothing further if there was no partition.
+        self._partition_excuses_until = min(self._partition_excuses_until, self.now + _EXCUSED_AFTERWARDS)
 
     def block(self, source: int, destination: int) -> None:
         """Block all traffic from one node to another."""
@@ -653,12 +661,13 @@ class World:
         if node.boot_id != subject.local.boot_id:
             return False  # That life of the subject has really ended.
         has_left = subject.local.state is NodeState.LEFT
-        if not subject.is_up and not has_left:
-            # The subject has really failed. A subject that has said goodbye is down too, but it must be listed as
-            # left. So declaring that subject failed is still a mistake.
+        has_really_failed = not subject.is_up and not has_left
+        if has_really_failed:
             return False
-        # A recent long pause of either node, or a recent partition, excuses the mistake.
-        return max(subject.ill_until, observer.ill_until, self._cut_until) < self.now
+        # The declaration is wrong: the subject runs, or it has said goodbye and must be listed as left. But a recent
+        # long pause of either node, or a recent partition, excuses the mistake.
+        excused_until = max(subject.excused_until, observer.excused_until, self._partition_excuses_until)
+        return excused_until < self.now
 
 
 @attrs.define(eq=False)
@@ -772,8 +781,10 @@ class Streams:
         def take(reply: bytes, now: float) -> bytes | None:
             request = listing.handle(reply, now)
             heard.extend(listing.records)
-            if request is not None or host.is_joined:
-                return request  # Either the list is not complete yet, or another seed was faster.
+            if request is not None:
+                return request  # The list is not complete yet.
+            if host.is_joined:
+                return None  # Another seed was faster.
             host.is_joined = True
             world.perform(host, swim.joined(heard, address, now))
             # Announce the node: send its own record to the seed, and ignore the reply.
@@ -802,7 +813,8 @@ class Streams:
     ) -> bool:
         """Open a stream from ``host`` to ``address``, and send its first request.
 
-        ``key``, ``take`` and ``fail`` become the fields of ``_StreamExchange`` that have these names.
+        ``key`` is the stream's (kind, peer). ``take`` gets each reply, and returns the next request, or None to end the
+        exchange. ``fail`` is called if the exchange times out or is refused.
 
         Returns:
             False if no node has ever had the address, or the host may not open the stream. ``fail`` is not called then.

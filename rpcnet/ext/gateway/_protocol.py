@@ -64,7 +64,15 @@ Headers = list[tuple[bytes, bytes]]
 
 
 class _Request:
-    """One request and its response, as the application sees them."""
+    """One request and its response, as the application sees them.
+
+    The two directions advance independently, so a response may be complete while the request's body still arrives:
+
+    * Inwards, the parser appends to ``unread``, and clears ``has_more`` at the end of the body. Each time it calls
+      :meth:`wake`, which sets ``has_news``. :meth:`receive` empties ``unread``, and clears ``has_news``.
+    * Outwards, :meth:`send` sets ``has_started`` when it gets the head of the response. The connection sets ``is_over``
+      after the last part of the response, or when the client is gone.
+    """
 
     task: asyncio.Task[None]
     has_more = True
@@ -157,6 +165,17 @@ class _Request:
 class HttpConnection(asyncio.Protocol):
     """Parses the requests of one connection, and runs the application for one after the other.
 
+    A request is ``_incoming`` from the end of its head to the end of its body. It is in ``_unanswered`` from the end of
+    its head to the end of its response. So a request may be in both places, or in only one of them.
+
+    The connection ends in these steps, and may skip any but the last:
+
+    1. :meth:`shutdown` or ``_refuse`` marks a request as ``is_last``. Its response is still completed.
+    2. :meth:`close` sets ``_is_closed``, and gives up all requests. The transport stays open until TLS has taken the
+       slices in ``_unwritten``. Alternatively, :meth:`abort` sets ``_is_aborted``, and waits for nothing.
+    3. asyncio calls ``connection_lost``. If :meth:`reset_unless_answered` has prepared a TCP reset, that reset is
+       cancelled now if the response was complete. Otherwise the client gets the reset.
+
     Args:
         app: the application.
         tasks: holds the task of each running request.
@@ -189,14 +208,16 @@ class HttpConnection(asyncio.Protocol):
         """About how many bytes the parser has got since it last completed a head or delivered a part of a body."""
         self._parser: httptools.HttpRequestParser | None = httptools.HttpRequestParser(self)
         """None once no further request is accepted."""
-        self._resetting: socket.socket | None = None
+        self._socket_to_reset: socket.socket | None = None
         """Once an HTTP/1.0 body without a length has begun: a duplicate of the socket, which is set to close with a
         reset. It keeps the connection open until ``connection_lost`` knows whether the body was complete."""
         self._unwritten: deque[memoryview] = deque()
         """The slices that TLS has not taken yet."""
-        self._has_tls = self._is_closed = self._is_aborted = False
-        """``_is_closed`` is set by :meth:`close`, even while the transport stays open for the unwritten slices.
-        ``_is_aborted`` is set by :meth:`abort`, and makes ``connection_lost`` keep a prepared reset."""
+        self._has_tls = False
+        self._is_closed = False
+        """Whether :meth:`close` was called. The transport may still be open."""
+        self._is_aborted = False
+        """Whether :meth:`abort` was called."""
         self.is_paused = False
         """Whether reading from the socket is paused."""
         self.drained: asyncio.Event | None = None
@@ -223,11 +244,11 @@ class HttpConnection(asyncio.Protocol):
         }
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._resetting is not None:
-            with self._resetting, contextlib.suppress(OSError):
-                # If the whole response was written, cancel the reset, so that the connection ends normally.
-                if exc is None and not (self._unanswered or self._unwritten or self._is_aborted):
-                    self._resetting.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _FLUSH_ON_CLOSE)
+        if self._socket_to_reset is not None:
+            with self._socket_to_reset, contextlib.suppress(OSError):
+                is_cut_off = exc is not None or self._unanswered or self._unwritten or self._is_aborted
+                if not is_cut_off:  # Cancel the reset, so that the connection ends normally.
+                    self._socket_to_reset.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _FLUSH_ON_CLOSE)
         self.end_requests()
         self._unanswered.clear()
         self._unwritten.clear()
@@ -330,11 +351,11 @@ class HttpConnection(asyncio.Protocol):
             start += _SLICE_BYTES
         self._unparsed = b"" if self._parser is None else data[start:]
         incoming = self._incoming
-        is_full = len(self._unanswered) > 1 or (incoming is not None and len(incoming.unread) > _UNREAD_BYTES)
-        # Reading must be paused exactly while `is_full`, so only act if the two differ.
-        if is_full is not self.is_paused and not self.transport.is_closing():
-            self.is_paused = is_full
-            if is_full:
+        has_pipelined_request = len(self._unanswered) > 1
+        must_pause = has_pipelined_request or (incoming is not None and len(incoming.unread) > _UNREAD_BYTES)
+        if must_pause != self.is_paused and not self.transport.is_closing():
+            self.is_paused = must_pause
+            if must_pause:
                 self.transport.pause_reading()
             else:
                 self.transport.resume_reading()
@@ -361,9 +382,16 @@ class HttpConnection(asyncio.Protocol):
     def _refuse(self, reason: bytes) -> None:
         """End the connection because of invalid HTTP, after the answers to the complete requests before it.
 
+        The fault is in the body of ``_incoming`` or, if that is None, in the head of a new request. What the client
+        gets depends on how far the responses are::
+
+            earlier requests are unanswered         their responses, and none for the invalid request
+            the invalid request has no response     the status 400
+            its response has begun                  an aborted connection
+            its response is complete                nothing further
+
         Nothing is logged, so that a client without a token cannot fill the log.
         """
-        # If `_incoming` is set, the fault is in the body of that request. Otherwise it is in the head of a new request.
         if len(self._unanswered) > 1 and self._incoming is not None:
             # The invalid request is pipelined and has not started, so it is simply dropped.
             self._unanswered.pop()
@@ -375,8 +403,8 @@ class HttpConnection(asyncio.Protocol):
         elif self._unanswered and self._unanswered[0].has_started:
             self.abort()  # The body is invalid, but its response has already begun.
         else:
-            # Respond with 400, unless the invalid request has had its response already.
-            if (self._incoming is None or not self._incoming.is_over) and not self.is_closing:
+            needs_response = self._incoming is None or not self._incoming.is_over
+            if needs_response and not self.is_closing:
                 headers = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", b"%d" % len(reason))]
                 self.write(self.head(400, headers, is_last=True) + reason)
             self.close()
@@ -462,7 +490,7 @@ class HttpConnection(asyncio.Protocol):
         finally:
             self._tasks.discard(request.task)
             if not request.is_over:  # The response is incomplete, so the connection cannot be used again.
-                if self._resetting is None:
+                if self._socket_to_reset is None:
                     self.close()
                 else:
                     self.abort()  # This keeps the reset that `reset_unless_answered` has prepared.
@@ -474,7 +502,8 @@ class HttpConnection(asyncio.Protocol):
             headers.append((b"connection", b"close"))
         lines = b"\r\n".join(map(b": ".join, headers))
         # The only line breaks must be those between the headers. Any other would let a value inject a header.
-        if not lines.count(b"\r") == lines.count(b"\n") == len(headers) - 1:
+        has_expected_breaks = lines.count(b"\r") == lines.count(b"\n") == len(headers) - 1
+        if not has_expected_breaks:
             raise ValueError("a header of the response has a line break")
         return b"HTTP/1.1 %d %b\r\n%b\r\n\r\n" % (status, _PHRASES.get(status, b""), lines)
 
@@ -484,8 +513,8 @@ class HttpConnection(asyncio.Protocol):
         HTTP/1.0 has no chunks, so a body without a length ends when the connection does. Without a reset, the client
         would take an incomplete body for complete. The option is set in advance, so it works if the process is killed.
         """
-        self._resetting = self.transport.get_extra_info("socket").dup()
-        self._resetting.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+        self._socket_to_reset = self.transport.get_extra_info("socket").dup()
+        self._socket_to_reset.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
 
     def on_answered(self) -> None:
         """Go on after the response to the running request has been written."""
