@@ -44,9 +44,15 @@ _DATA: tuple[type, ...] = (*_SCALARS, enum.Enum, bytearray, list, tuple, set, fr
 def has_raw_iterator(value: Any, *, has_serializer: bool = True) -> bool:
     """Return whether a value contains a raw iterator, at any depth.
 
-    Python's own iterators, such as generators, always count. A file or a database cursor is an iterator too, but a
-    serializer of the application may represent it without iterating. So such an object only counts if no serializer may
-    apply to it. ``has_serializer`` says whether the caller knows of a serializer, such as one on the value's field.
+    There are three kinds of iterators:
+
+    * Python's own iterators, such as generators, are always raw.
+    * pydantic's ``ValidatorIterator`` is never raw.
+    * Any other iterator, such as a file or a database cursor, is raw unless a serializer of the application may apply
+      to it. Such a serializer may represent the object without iterating.
+
+    With ``has_serializer``, the caller says that a serializer may apply to the whole value, such as one on its field.
+    Without it, the search still looks for serializers in the classes of the objects inside the value.
     """
     waiting = [value]
     # The containers and objects that have been searched, by id. Cycles are legal, as a serializer may not follow them.
@@ -55,9 +61,7 @@ def has_raw_iterator(value: Any, *, has_serializer: bool = True) -> bool:
         part = waiting.pop()
         cls = type(part)
         if hasattr(cls, "__next__") and not _is_data(cls):
-            # This part is an iterator. It is raw if it is one of Python's own, or if no serializer can apply to it and
-            # pydantic has not wrapped it.
-            if cls.__module__ in ("builtins", "itertools"):
+            if cls.__module__ in ("builtins", "itertools"):  # This is one of Python's own iterators.
                 return True
             if not has_serializer and cls.__name__ != "ValidatorIterator":
                 # The iterator may be inside an object whose class has a serializer. The search does not know which
@@ -130,14 +134,21 @@ def with_limited_lists(value: Any) -> Any:
 class _Lister:
     """Reads the iterators inside one value.
 
-    In its methods, ``name`` is the outermost field, for error messages. ``is_item`` says whether the current part has
-    come out of an iterator. Only such parts count towards the limit.
+    :meth:`listed` walks through the value, and calls ``_read`` for each iterator. In all methods, ``name`` is the
+    outermost field, for error messages. ``is_item`` says whether the current part has come out of an iterator. Only
+    such parts count towards the limit.
+
+    If an iterator fails, its error is raised late, so that the half-read iterator does not stay in the value:
+
+    1. The error rises to the ``_read`` of the outermost iterator, which saves it in ``_errors``.
+    2. That ``_read`` returns an ``_Unreadable``, which is stored in place of the iterator like any other replacement.
+    3. The walk continues, but reads no further iterator.
+    4. :meth:`whole` raises the saved error.
     """
 
     bytes_left: float
     _errors: list[Exception] = attrs.field(factory=list, init=False)
-    """Empty, or the error of the one iterator that has failed. :meth:`whole` raises it at the end, because the caller
-    of ``_read`` must first store ``_Unreadable`` in place of that iterator."""
+    """Empty, or the error of the one iterator that has failed."""
 
     def whole(self, value: Any) -> Any:
         """Return a value without iterators, or raise the error of the first iterator that fails."""

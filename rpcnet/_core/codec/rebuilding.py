@@ -75,6 +75,9 @@ class Rebuilder:
     ) -> None:
         """Check at the sender that an object will arrive as it is. This raises the same exceptions as ``make``.
 
+        The check creates the object as the receiver will, and compares the fields that are *sent* with the fields that
+        have *arrived* in the new object. A field may only differ if its change is a correction.
+
         Args:
             value: the object.
             content: the fields of the object.
@@ -82,12 +85,13 @@ class Rebuilder:
             dumped: the JSON data of the *delegated* fields. rpcnet has no converter for their types, so it sends the
                 JSON data that pydantic writes for them.
         """
-        # Do what the receiver will do. The class's code only gets copies, so it cannot change the caller's objects.
         model = self._model
         # A field with `init=False` is not sent if its value does not match its annotation, so `packed` may lack it.
-        # A class with delegated fields always counts as having code, because pydantic has to read their JSON.
         sent = content if len(content) == len(packed) else {name: content[name] for name in packed}
+        # The receiver gets the delegated fields as JSON data. Their class always counts as having code, because
+        # pydantic has to read that data.
         inputs = sent | dumped if dumped and model.has_code else sent
+        # The class's code only gets copies, so it cannot change the caller's objects.
         rebuilt = self.make(self._copied(inputs, {}) if model.has_code else inputs)
         arrived = self._content(rebuilt)
 
@@ -104,9 +108,10 @@ class Rebuilder:
             added = {name: MISSING for name in arrived if name not in content}  # fields that validators have set
             changes = self._changes(added | sent, arrived)
             if changes:
-                # First reject the changes that one more run repeats, even if `_is_correction` would accept them. Then
-                # reject all other changes that are not certainly corrections.
+                # A change must pass two tests. First, one more run of the code must leave the field alone.
                 self._reject(self._repeated(changes, arrived), _CHANGES)
+                # Second, there must be evidence of a correction, because some conversions pass the first test. For
+                # example, decoding Base64 a second time may give empty bytes, which a third time leaves unchanged.
                 doubtful = {name: at for name, at in changes.items() if not self._is_correction(name, sent, arrived)}
                 self._reject(doubtful, _CHANGES)
 
@@ -141,19 +146,15 @@ class Rebuilder:
         """Raise ``Mismatch`` if pydantic has read another value from the JSON of a field than it has written."""
         if not _is_equal(sent, arrived):
             path = self._difference(sent, arrived)
-            # `==` has failed, which is an error if there is a real difference, or if `==` works for this value. It does
-            # not work for a value that is unequal even to its own copy, such as an array.
+            # Some values, such as arrays, are unequal even to their own copies. For such a value, `==` proves nothing,
+            # and only a difference that `_difference` has found is an error.
             if path is not None or _is_equal(sent, copy.deepcopy(sent)):
                 raise Mismatch(
                     f"pydantic does not read it back equal from its JSON; {DELEGATED_REMEDY}", f".{name}{path or ''}"
                 )
 
     def _is_correction(self, name: str, sent: dict[str, Any], arrived: dict[str, Any]) -> bool:
-        """Return whether the change of a field is certainly not the repetition of a conversion.
-
-        It is not enough that one more run leaves the field alone. For example, decoding Base64 a second time may give
-        empty bytes, which a third time leaves unchanged.
-        """
+        """Return whether the change of a field is certainly a correction; False if in doubt."""
         if name not in sent or name in sent.get(UNSET_KEY, ()):
             return True  # The field had its default, which no validator has seen.
         new = arrived.get(name, MISSING)
@@ -169,7 +170,15 @@ class Rebuilder:
         return self._difference(new, computed.get(name, MISSING)) is None
 
     def _rebuild(self, fields: dict[str, Any]) -> Any:
-        """Create an object, and undo the conversions that its code has repeated."""
+        """Create an object at the receiver, and undo the conversions that its code has repeated.
+
+        The code normally changes nothing. If it does change fields, ``_repeated`` tells which changes are conversions::
+
+            conversions                                fields that get their sent values back
+            none                                       none
+            only of fields with `init=False`           the converted fields
+            of an argument of the constructor          all changed fields
+        """
         # Save the fields as they arrived, because the code may modify them in place. `originals` leads from each copy
         # back to its original, so that `restored` can undo the changes in the very objects that the instance holds.
         originals: dict[int, Any] = {}
@@ -193,14 +202,16 @@ class Rebuilder:
         return instance
 
     def _repeated(self, changes: dict[str, str], now: dict[str, Any]) -> dict[str, str]:
-        """Return the changes that are conversions. To find them, the code runs again on ``now``, its own result."""
+        """Return the changes that are conversions.
+
+        ``now`` is the content after the run of the code that has made the changes. The code runs again on that content,
+        and a field that changes again has a conversion.
+        """
         try:
             again = self._content(self._build(self._copied(now, {})))
         except Exception:
-            # If only fields with `init=False` have changed, the constructor has got the same arguments as in the first
-            # run. A conversion then cannot be the cause of the error.
             if not self._has_arguments(changes):
-                raise
+                raise  # Both runs had the same arguments, so no conversion has caused the error.
             return changes  # The code accepted the arguments but rejects what it made of them, so it converts them.
         further = self._changes(now, again)
         return {name: path for name, path in changes.items() if name in further}

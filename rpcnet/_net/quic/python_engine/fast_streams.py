@@ -57,6 +57,15 @@ class StreamTable(dict[int, QuicStream]):
     """The streams of a connection by number, and those that have something to do.
 
     aioquic creates the streams, and the table converts them to :class:`Stream`.
+
+    For each packet, ``fast.py`` calls :meth:`begin_packet`, and then :meth:`next_stream` for each stream that it puts
+    into the packet. Two flags keep the streams in ``waiting`` from starving:
+
+    1. In one packet, :meth:`next_stream` lets a fresh stream overtake a waiting stream, and sets ``_owes_waiting``.
+    2. For the next packet, :meth:`begin_packet` moves that debt to ``_turn_of_waiting``.
+    3. :meth:`next_stream` then returns a waiting stream first, and clears ``_turn_of_waiting``.
+
+    So under a constant flow of small writes, at least every second packet starts with a waiting stream.
     """
 
     def __init__(self, max_out_of_order: int) -> None:
@@ -78,13 +87,9 @@ class StreamTable(dict[int, QuicStream]):
         self.finished: list[Stream] = []
         """Streams that have ended in both directions since the last check."""
         self._owes_waiting = False
-        """Whether a fresh stream went before a waiting stream in the current packet.
-
-        :meth:`next_stream` sets this flag, and :meth:`begin_packet` moves it to ``_turn_of_waiting``. Under a constant
-        flow of small writes, every second packet therefore starts with a waiting stream.
-        """
+        """Whether the next packet must start with a waiting stream."""
         self._turn_of_waiting = False
-        """Whether this packet must start with a waiting stream, because the previous packet owed one."""
+        """Whether the current packet must start with a waiting stream."""
 
     def __setitem__(self, stream_id: int, stream: QuicStream) -> None:
         """Add a stream that aioquic has created, and convert it to the classes of this file."""
@@ -187,12 +192,17 @@ class StreamSender(QuicStreamSender):
         _buffer_start                       _unsent              _buffer_stop
         | sent, and not all acknowledged    | never sent         |
 
-    Within the sent part, ``_lost`` has the ranges to send again, and ``_islands`` has the ranges that were acknowledged
-    although earlier bytes were not. Both are plain lists, for fast reading. They are changed only through the range
-    sets that own them, ``_pending`` and ``_acked``.
+    Two sets of ranges describe the sent part. Each has two names: the set itself, and its plain list for fast reading::
+
+        ranges                                            changed through    read through
+        lost, and to be sent again                        _pending           _lost
+        acknowledged, although earlier bytes are not      _acked             _islands
 
     ``_buffer_fin`` is the offset of the stream's end, once that is written, and ``_pending_eof`` says that the end
     still has to be sent.
+
+    aioquic's name ``buffer_is_empty`` means that there is nothing to *send*. The buffer may still hold bytes that wait
+    for their acknowledgement.
     """
 
     def adopt(self, table: StreamTable) -> None:
@@ -428,7 +438,7 @@ class Stream(QuicStream):
 
     @property
     def is_half_used(self) -> bool:
-        """Whether aioquic would grant more credit."""
+        """Whether the peer has used over half of its credit, which is when aioquic would grant more."""
         limit = self.max_stream_data_local
         if GRANTS_BY_DELIVERY:
             return (limit - self.receiver._buffer_start) * 2 < self.max_stream_data_local_window
