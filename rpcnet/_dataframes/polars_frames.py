@@ -5,8 +5,8 @@ and ``data``, and decoding accepts both forms.
 
 A *free value* takes no space in an Arrow message, such as each value in a column of the dtype ``Null``. So a tiny frame
 can have billions of them, which do take memory when they are copied or written as JSON. This file counts them before it
-does either. The count is the number of all values, minus ``VALUES_PER_BYTE`` for each byte that they take. So it is
-negative for ordinary data, and only large if most values are free.
+does either. The count is an estimate: ``number of values - VALUES_PER_BYTE * bytes that they take``. So 1,000 values of
+the dtype ``Null`` count as 1,000, and ordinary data has a negative count, which offsets free values in the same frame.
 
 The rules of this file:
 
@@ -107,8 +107,8 @@ def _table(frame: Any) -> Any:
     table = None if any(isinstance(dtype, pl.Object) for dtype in dtypes) else _exported(frame)
     # Importing the table without its rows shows which dtypes the receiver would get.
     if table is None or _imported(table.slice(0, 0)).dtypes != dtypes:
-        # `dtypes[0]` is the right dtype to name, because `_naming_columns` tries each column alone after this error,
-        # and only shows that second error. An enum is named by its base type, because its full name has its values.
+        # The user only sees this error for a frame of one column, because `_naming_columns` retries each column alone.
+        # So `dtypes[0]` is the faulty dtype. An enum is named by its base type, because its full name has its values.
         shown = dtypes[0].base_type() if "Enum" in str(dtypes[0]) else dtypes[0]
         raise TypeError(f"the dtype {shown} is not supported; convert it with cast()")
     return table
@@ -184,18 +184,18 @@ def _least_bytes(value: Any) -> int:
 def _decode(stream: memoryview) -> Any:
     """Return the frame in an Arrow stream from a peer.
 
-    A column normally points into the message, and so keeps the whole message in memory. Therefore the columns that are
-    small compared with the message are copied out of it.
+    A column normally points into the message, and so keeps the whole message in memory. Therefore ``_detached`` copies
+    the small columns out of the message. What counts as small depends on where the message is:
+
+    * In ordinary memory: less than an eighth of that memory.
+    * In memory that worker processes share: less than a quarter of the average column. A frame arrives there if it is
+      an argument of many calls. Each of these calls copies the small columns again, so fewer columns count as small.
     """
     table = decode_table(stream).replace_schema_metadata()
     message_bytes = memory_bytes(stream)
-    # `memory_bytes` is 0 for memory that worker processes share. A frame arrives in such memory if it is an argument
-    # of many calls.
-    is_shared = message_bytes == 0
+    is_shared = message_bytes == 0  # `memory_bytes` does not count shared memory.
     if is_shared:
-        # Each of these calls would copy the small columns again, so copy fewer of them: only those with less than a
-        # quarter of the average column's size. `_detached` copies a column with less than an eighth of `message_bytes`.
-        # So pretend that the message is as large as two average columns.
+        # Pretend that the message has the size of two average columns: an eighth of that is a quarter of one column.
         message_bytes = 2 * stream.nbytes // max(table.num_columns, 2)
         # An argument is only shared once it repeats, so an earlier call got this frame in an ordinary message, and
         # copied more columns. Arrow's pool would keep the memory of those copies even after they were freed.
@@ -211,7 +211,7 @@ def _decode(stream: memoryview) -> Any:
 
 
 def _detached(table: Any, message_bytes: int) -> Any:
-    """Copy the small columns out of their message; see ``memory.py``."""
+    """Return the table with copies of the columns that have less than an eighth of ``message_bytes``."""
     # If not even a column of 0 bytes counts as small, the message is so short that copying is not worth it.
     if not table.num_rows or not is_small_part(0, message_bytes):
         return table

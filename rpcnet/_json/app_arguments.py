@@ -73,11 +73,19 @@ def converted_arguments(spec: str, found: Any, arguments: Arguments) -> Argument
 
 
 def _argument(spec: str, factory: Any, name: str, parameter: inspect.Parameter, text: str) -> object:
-    """Convert the text of one argument, by its parameter's annotation or else by its default."""
+    """Convert the text of one argument, by its parameter's annotation or else by its default.
+
+    Without an annotation, the first of these rules that applies decides:
+
+    1. The default is a bool, and the text is one of ``_BOOLEANS``: that bool.
+    2. The text converts to the type of the default: that value. See ``_replaces_word`` for an exception.
+    3. The text is "false" in any case: False. As a string, "False" would count as true.
+    4. The text is read as JSON, or else is a string.
+    """
     if parameter.annotation is not parameter.empty:
         return _typed(spec, name, _annotation(spec, factory, parameter), text)
 
-    # Without an annotation, try the type of the default.
+    # Rules 1 and 2 use the default.
     default = parameter.default
     if isinstance(default, bool) and text.lower() in _BOOLEANS:
         return _BOOLEANS[text.lower()]
@@ -86,8 +94,7 @@ def _argument(spec: str, factory: Any, name: str, parameter: inspect.Parameter, 
         with suppress(ApplicationConfigError):  # The default is only a hint, so a text of another type is allowed.
             return _typed(spec, name, kind, text)
 
-    # The type is unknown, so read the text as JSON or as a string, and warn if the result may surprise the user.
-    # "False" is not JSON, and as a string it would count as true.
+    # Rules 3 and 4 guess the type, so warn if the result may surprise the user.
     value = False if text.lower() == "false" else _typed(spec, name, Any, text)
     if kind is not Any or text in ("True", "False", "TRUE", "FALSE", "None"):
         log.warning("%s: %s: is passed as %s; annotate the parameter", spec, name, type(value).__name__)

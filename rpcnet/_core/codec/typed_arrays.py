@@ -9,6 +9,14 @@ they were ``bytes``:
 * :class:`LongBody` is a received message in one piece of writable memory. Its long strings of bytes are *cut out*: each
   is replaced by a short placeholder, only the rest is decoded, and the arrays then use the memory where it is.
 
+A received message goes through these states, and never back. It may also begin in state 2.
+
+1. *In parts*: a ``ReceivedParts``. Its ``only_string()`` can decode a single string without leaving this state.
+2. *Joined*: a ``LongBody`` whose bytes are the message. ``ReceivedParts.joined()`` creates it, drops the parts, and
+   from then on stands for that ``LongBody``.
+3. *Cut*: the same ``LongBody`` after its first decoding, which calls ``cut_out()``. Its arrays may have moved to
+   aligned addresses, so its bytes are no longer the message.
+
 The *head* of a CBOR item is its first byte, with its type, and up to eight further bytes with its length or value. A
 *tag* is a number in front of an item that says how to interpret it. For example, a 2 x 3 array of float32 is sent as::
 
@@ -59,7 +67,7 @@ _BY_COLUMN = 1040
 _NAMED = 27
 """The tags for dimensions in row-major order, for dimensions in column-major order, and for a named type."""
 _HEAD_BYTES = 64
-"""If the first piece of a message is no longer than this, a prefix is joined with it instead of becoming a piece."""
+"""The longest first piece that :meth:`Parts.after` joins with a prefix. This is not the size of a CBOR head."""
 _MAX_DIMENSIONS = 64
 """The most dimensions that numpy supports."""
 _NUMBERS = {code: name for name, code in reversed(ELEMENTS.items())}
@@ -148,20 +156,21 @@ class Parts:
         return Parts([part if type(part) is bytes else unchanging(memoryview(part)) for part in self._parts])
 
     def without_shared(self, value: list[object]) -> Parts:
-        """Return the message with copies of the pieces that something other than its value could change.
+        """Return the message with copies of its *shared* pieces, which other code could still change.
 
-        A piece is not copied if it can only be reached through the value, as with a fresh array that a handler returns.
+        A piece is *owned*, and not copied, if it can only be reached through the value that was encoded. An example is
+        a fresh array that a handler returns. All other pieces are shared.
 
         Args:
-            value: a list with the value that was encoded, to which nothing else refers; see ``ownership.py``. It is
-                kept until the message has been sent, because a finalizer of the value could reuse its memory.
+            value: a list that holds the only reference to the value that was encoded; see ``ownership.py``. The new
+                message keeps the list until it has been sent, because a finalizer of the value could reuse its memory.
         """
         owned = owned_buffers(value, self._parts)
         parts = zip(self._parts, owned, strict=True)
         return Parts([part if is_owned else bytes(part) for part, is_owned in parts], value)
 
     def after(self, head: bytes) -> Parts:
-        """Return the message with a prefix."""
+        """Return ``head`` followed by this message, without copying the long pieces."""
         first, *others = self._parts
         return Parts((head + first, *others) if len(first) <= _HEAD_BYTES else (head, first, *others), self._owner)
 
@@ -430,7 +439,7 @@ def for_reading(body: bytes) -> bytes:
 def for_sending(body: bytes) -> bytes:
     """Wrap a received message so that it can be passed on without a copy.
 
-    The result shares the memory of ``body``. So ``body`` must not be decoded, which may move the bytes of its arrays.
+    The result shares the memory of ``body``. Do not decode ``body``, because decoding may move the bytes of its arrays.
     """
     message: object = body
     if isinstance(message, ReceivedParts):
@@ -461,8 +470,12 @@ def _string_start(first: bytes | memoryview, size: int) -> int:
 
     ``first`` is the first part of the message, which must have the whole head. ``size`` is the message's length.
     """
-    # `head_start` is the offset of the string's head, and `start` the offset of its content. If there is another kind
-    # of head, `start` equals `head_start`.
+    # Such a message has this layout:
+    #
+    #     [head of the list]   0x5A or 0x5B   length of the string   content of the string
+    #                          ^ head_start                          ^ start                ^ size
+    #
+    # If `first` has another byte at `head_start`, or ends before that byte, `start` is at most `head_start`.
     head_start = 1 if first[0] == _ONE_ELEMENT else 0
     start = head_start + _LONG_HEADS.get(first[head_start], 0) if head_start < len(first) else 0
     # The head must be that of a long string, and lie within `first`. Its length must cover the rest of the message.
@@ -520,7 +533,7 @@ def long_strings(message: bytearray | Parts) -> Iterator[tuple[int, int, int, bo
     for at, major, length, start in islice(heads(message), _MAX_HEADS):
         if major == _BYTES and length >= _LONG_BYTES and start + length <= len(message):
             yield at, start, start + length, is_array_next
-        # In the head of a tag, `length` is the tag's number.
+        # A string has the elements of an array if it follows an array's tag. For a tag, `length` is the tag's number.
         is_array_next = major == _TAG and length in ARRAY_DECODERS
 
 
