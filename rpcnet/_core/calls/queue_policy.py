@@ -70,6 +70,18 @@ C = TypeVar("C", bound=WaitingCall)
 class QueuePolicy:
     """The policy of one queue.
 
+    An overload takes the queue through these states. The *timeout* is that of the call that is being judged.
+
+    1. *Empty*, after :meth:`on_empty`: ``_busy_since`` is infinite.
+    2. *New*: the next review sets ``_busy_since``. For the share ``GRACE`` of the timeout, no call is refused, unless
+       the last refusal (``_refused_at``) was within ``_CALM_AFTER``.
+    3. *Busy*: the calls that would be late are refused.
+    4. *Standing*: a call was refused a whole timeout after ``_busy_since``, so ``_judge`` has set
+       ``_standing_timeout``. Calls that would be in time are now refused too, to keep the queue short.
+
+    A standing queue may run empty, and still counts as standing. Only ``_begin_review`` ends that state: when servers
+    have been idle for too long (``_idle``), or when the refusals have stopped.
+
     Args:
         servers: how many calls run at once.
         durations: for how long the calls of each method occupy a server, if the owner records that itself.
@@ -78,8 +90,12 @@ class QueuePolicy:
     def __init__(self, servers: int, durations: defaultdict[int, Durations] | None = None) -> None:
         self.servers: int = servers
         self._durations = defaultdict(Durations) if durations is None else durations
-        # The times of the last review, of the last refusal, and of the last update of ``_idle``.
-        self._reviewed_at = self._refused_at = self._counted_at = -math.inf
+        self._reviewed_at = -math.inf
+        """The time of the last review."""
+        self._refused_at = -math.inf
+        """The time of the last refusal."""
+        self._counted_at = -math.inf
+        """The time up to which ``_idle`` has been counted."""
         self._busy_since = math.inf
         """Since when the queue has not been empty; infinite while it is empty."""
         self._free = 0
@@ -137,7 +153,7 @@ class QueuePolicy:
             running: the method and the start of each call that occupies a server.
             now: the time, on the clock of the deadlines.
         """
-        self._check_standing(now)
+        self._begin_review(now)
         running = list(running)
         methods = {call.number for call in waiting} | {method for method, _ in running}
         costs = {method: self._durations[method].cost(now) for method in methods if method in self._durations}
@@ -152,7 +168,7 @@ class QueuePolicy:
         for call in waiting:
             cost = costs.get(call.number, _UNKNOWN)
             ahead = queued.get(call.number, 0.0)
-            if call.deadline != math.inf and self._refuses(call, free_at[0], cost, ahead, now):
+            if call.deadline != math.inf and self._judge(call, free_at[0], cost, ahead, now):
                 refused[call] = free_at[0] - now
                 self._refused_at = now
             else:
@@ -164,17 +180,18 @@ class QueuePolicy:
         self.review_at = now + _REVIEW_INTERVAL + _REVIEW_INTERVAL_PER_CALL * (len(waiting) + len(free_at))
         return refused
 
-    def _check_standing(self, now: float) -> None:
-        """Stop keeping the queue short if that leaves servers idle, or is no longer needed."""
+    def _begin_review(self, now: float) -> None:
+        """Record that calls wait. Stop keeping the queue short if that leaves servers idle, or is no longer needed."""
         self._count_idle(now)
         # A review only happens while calls wait. So the queue is not empty, and no server is free from now on.
         self._busy_since = min(self._busy_since, now)
         self._free = 0
         if self._idle > _SHORT_QUEUE or now - self._refused_at > max(_CALM_AFTER, self._standing_timeout):
-            self._idle = self._standing_timeout = 0.0
+            self._idle = 0.0
+            self._standing_timeout = 0.0  # The queue is no longer standing.
 
-    def _refuses(self, call: WaitingCall, start: float, cost: Cost, ahead: float, now: float) -> bool:
-        """Return whether to refuse a call.
+    def _judge(self, call: WaitingCall, start: float, cost: Cost, ahead: float, now: float) -> bool:
+        """Return True to refuse a call. If the refusal shows that the queue is standing, record that too.
 
         Args:
             call: the waiting call.
@@ -199,9 +216,10 @@ class QueuePolicy:
                 self._standing_timeout = max(self._standing_timeout, timeout)
             return True
 
-        # The call would be in time, but a standing queue is kept short. Only calls that have arrived since the last
-        # review are refused for that. Calls with much more time than the refused ones are not affected by the overload.
+        # The call would be in time. The overload only affects it if the queue is standing, and if the call has not much
+        # more time than the refused calls. While the queue is not standing, the right side is 0.
         is_affected = timeout <= self._standing_timeout * _SIMILAR_TIMEOUT
+        # To keep the queue short, refuse the call if it is new since the last review and its method has queued enough.
         return is_affected and since >= self._reviewed_at and ahead > _SHORT_QUEUE
 
 

@@ -117,7 +117,10 @@ class Planner:
         return functools.reduce(_checked, constraints_of(annotation), scalar)
 
     def _make(self, described: Annotation) -> Plan:
-        """Create the plan for an annotation. Its ``form`` says what kind of type it is; a *leaf* is, say, a date."""
+        """Create the plan for an annotation, by its ``form``.
+
+        A *plain* type is one that CBOR has itself, such as ``int``. A *leaf* is converted to a plain type, like a date.
+        """
         kind = described.type
         arguments = described.arguments
         match described.form:
@@ -136,8 +139,8 @@ class Planner:
             case Form.ARRAY:
                 return array_plan(described, array_conversion(described))
             case Form.ENUM if issubclass(kind, enum.Flag) and not has_own_missing(kind):
-                # A flag also has the combinations of its members, which a list of choices would not cover. But if its
-                # class defines `_missing_`, a combination would run that method, so the next case applies.
+                # The Python codec's functions also convert combinations of flags, which a `Choice` does not list. They
+                # would run a class's own `_missing_`, so a flag with that method gets a `Choice` like any other enum.
                 return self._leaf(kind)
             case Form.ENUM:  # A `Choice` lists each allowed value together with its encoded form.
                 return plans.Choice([(member, cbor2.dumps(member.value)) for member in kind])
@@ -202,7 +205,16 @@ class Planner:
     def _storage(self, cls: Any, model: Model) -> plans.Attributes | plans.Items | plans.Model | None:
         """Return how the native codec reads and creates the objects of a class; None if it can do neither.
 
-        ``model`` describes the class in the same way for all libraries: its fields, and how to build an object.
+        ``model`` is rpcnet's description of any class with fields, whatever its library. It is unrelated to
+        ``plans.Model``, which is only for pydantic models. The result depends on the kind of class, and on whether
+        creating an object runs code of the application:
+
+        | kind of class                       | without such code | with such code                    |
+        | ----------------------------------- | ----------------- | --------------------------------- |
+        | typed dict                          | ``Items``         | (has none)                        |
+        | attrs class, dataclass, named tuple | ``Attributes``    | ``Attributes`` that can only send |
+        | pydantic model                      | ``Model``         | None                              |
+        | msgspec struct, pydantic dataclass  | ``Attributes``    | None                              |
         """
         if is_typed_dict(cls):
             return plans.Items()  # The objects are dicts, whose items are the fields.
@@ -221,7 +233,8 @@ class Planner:
         validation = Validation.CODE if has_code else validation_of(cls)
         if validation is Validation.CODE:
             return None
-        if model.knows_unset:  # Only a pydantic model records which of its fields were never set.
+        is_pydantic_model = model.knows_unset  # No other kind of class records which of its fields were never set.
+        if is_pydantic_model:
             validate = functools.partial(validator_of(cls), by_name=True, by_alias=False)
             # If validation would only check the types, `direct` lets the native codec create objects without it.
             direct = _direct(cls, model) if validation is Validation.TYPES else None
@@ -234,7 +247,8 @@ class Planner:
             constructor = _constructor(cls, model.fields)
             return plans.Attributes(can_read, lambda values: cls(**values), constructor=constructor)
         # Validation checks constraints too, so it must run, and may change a value. `_sender_check` detects that.
-        if any(map(_runs_code, (part for field in model.fields.values() for part in parts(field.annotation)))):
+        inner_parts = (part for field in model.fields.values() for part in parts(field.annotation))
+        if any(map(_runs_code, inner_parts)):
             return None  # The library may create the inner objects again, which would run their code.
         return plans.Attributes(can_read, model.build, check=_sender_check(cls, model))
 
@@ -250,9 +264,10 @@ def union_plan(described: Annotation, of: Callable[[Any, str | None], Plan]) -> 
     planned = []
     for member, plan in members.items():
         classes = [kind for kind, chosen in by_class.items() if chosen == member]
-        # With tags, the wire types select nothing, so members may have the same ones.
+        # With tags, a member lists all of its wire types. Without tags, it only lists the wire types that select it.
         wire = wire_types(member) if tags else [kind for kind, chosen in by_wire.items() if chosen == member]
-        planned.append(plans.Member(plan, classes, [kind for kind in wire if kind in _WIRE_TYPES], tags.get(member)))
+        native_wire = [kind for kind in wire if kind in _WIRE_TYPES]
+        planned.append(plans.Member(plan, classes, native_wire, tags.get(member)))
     return plans.Union(planned)
 
 
@@ -284,16 +299,20 @@ def _is_plain_enum(cls: Any) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def _layout(cls: Any) -> plans.Layout | None:
-    """Return the layout of a class for the native copier; None if reading or setting its attributes may run code."""
+    """Return where the objects of a class keep their data; None if reading or setting their attributes may run code.
+
+    The result is for the native copier, and is derived from the layout that ``copies.py`` uses (``layout_of``).
+    """
     layout = layout_of(cls)
     # The first two checks find attrs classes that cache their hash, and pydantic classes with `Iterable` fields.
     if layout is None or caches_hash(cls) or has_iterators(cls) or _has_properties(cls, layout.names):
         return None
-    # Any `__getattr__` rules the class out, except for pydantic's own, which is harmless. If the class has none,
-    # `getattr_module` falls back to the name of pydantic's module, so that the class passes the same test.
+    # Only pydantic's own `__getattr__` is harmless. The default lets a class without `__getattr__` pass as well.
     getattr_module = getattr(getattr(cls, "__getattr__", None), "__module__", "pydantic.main")
+    has_own_getattr = getattr_module != "pydantic.main"
+    # A slot is hidden if its name leads to another attribute of the class.
     slots_are_visible = all(inspect.getattr_static(cls, name) is slot for name, slot in layout.slots.items())
-    if getattr_module != "pydantic.main" or not slots_are_visible or _is_python(cls, "__getattribute__"):
+    if has_own_getattr or not slots_are_visible or _is_python(cls, "__getattribute__"):
         return None
     has_dict = cls.__dictoffset__ != 0
     # `is_in_dict` says that the fields can be found in an object's `__dict__`. For that, an attribute of the class
@@ -323,9 +342,9 @@ def _if_missing(field: Field, *, copies_defaults: bool) -> Literal["decline", "u
         return "decline" if _has_own_factory(field) else "leave out"
     if default is attrs.NOTHING:
         return "leave out" if field.may_be_absent else "decline"
-    # `is_shared` says that all objects may have the same default object, which the native codec can then insert.
-    is_shared = not copies_defaults or type(default) in IMMUTABLE or isinstance(default, enum.Enum)
-    return "use default" if is_shared else "leave out"
+    # The native codec inserts the same default object into all objects, so it must be a default that they may share.
+    may_share_default = not copies_defaults or type(default) in IMMUTABLE or isinstance(default, enum.Enum)
+    return "use default" if may_share_default else "leave out"
 
 
 def _is_python(cls: type, name: str) -> bool:

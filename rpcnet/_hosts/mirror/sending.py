@@ -1,13 +1,27 @@
 """Sends the script's changed files to the hosts.
 
-The *script* is the user's program, and a *host* is another machine that runs its tasks on copies of its files. A *name*
-is the path of a file on the script's machine. A host needs a file if the file's *stamp*, a summary of its ``stat``,
-differs from the stamp in the host's *base*: the last version that the host has exchanged with the script. An *output*
-is a file that a task has written, and that has come back from its host. The *ledger* records these outputs. A *moment*
-is a number that orders submissions, results and transfers.
+The *script* is the user's program, and a *host* (a ``Remote``) is another machine that runs its tasks on copies of its
+files. The other words used here:
 
-A sending has three steps. A *look* finds the files that may have changed (``feed.py``). Comparing them with the bases
-gives the *differences* of each host. :class:`_Transfer` then removes what the script no longer has, and sends the rest.
+* A *name* is the path of a file on the script's machine, and a *stamp* is a summary of the file's ``stat``.
+* A *base* is the last version of a file that a host has exchanged with the script, as a digest and a stamp.
+* An *output* is a file that a task has written, and that has come back from its host. The *ledger* records the outputs.
+  An output is *unforwarded* until it is due to be sent to the other hosts.
+* A *moment* is a number that orders submissions, results and transfers.
+
+A sending while tasks run (:meth:`Sender.send_changes`) has these steps:
+
+1. Collect the *candidates* of each host, the names that it may need. They have three sources:
+
+   * A *look* finds the files that may have changed (``feed.py``). Its result is a ``Sight``.
+   * The ledger and ``outputs_in_place`` release the outputs that a task may need by now.
+   * ``remote.unchecked`` has names that no look would report again, such as those that an earlier sending held back.
+
+2. Keep the *differences*: the candidates whose stamp is not that of the host's base.
+3. Hold back the differences that can wait.
+4. :class:`_Transfer` removes what the script no longer has, and sends the rest.
+
+:meth:`Sender.send_all` and :meth:`Sender.catch_up` serve hosts that run no tasks, and take all files as candidates.
 
 The rules of this file:
 
@@ -56,7 +70,11 @@ _OTHERS = (
 
 
 class Sender:
-    """Finds and sends the script's changes. Its methods raise ``OSError`` if the script's files cannot be listed."""
+    """Finds and sends the script's changes.
+
+    The three methods that send return why some files have failed, and give up when ``stop`` is set. They raise
+    ``OSError`` if the script's files cannot be listed.
+    """
 
     def __init__(self, project: Project, ledger: Ledger) -> None:
         self._project = project
@@ -79,10 +97,7 @@ class Sender:
             return self._feed.look(tree, functools.partial(_digests, remotes), also=mapped, scans=scans)
 
     def send_all(self, remotes: Sequence[Remote], stop: threading.Event) -> Failures:
-        """Make some hosts equal to the script while no task runs. The caller holds their locks.
-
-        Like the other methods, this returns why some files have failed, and gives up when ``stop`` is set.
-        """
+        """Make some hosts equal to the script while no task runs. The caller holds their locks."""
         sight = self._look(remotes, scans=True)
         # `OTHER` is the stamp of a special file, or of a link that leaves the mirror.
         if others := [self._project.shown(name) for name, stamp in sight.stamps.items() if stamp is OTHER]:
@@ -134,19 +149,19 @@ class Sender:
         # Collect the candidates that are known without a look.
         outputs = self._ledger.take_unforwarded(outputs_until)
         outputs += self.outputs_in_place.release(outputs_until)
-        names: dict[Remote, set[str]] = {}  # the candidates of each host
+        candidates: dict[Remote, set[str]] = {}
         for remote in remotes:
-            # Take the names that must be checked even without an event, such as a fetched file in a new directory. Do
-            # so before the look: the look watches that directory, so any later change has an event. Pop the names
-            # singly, because other threads add names.
+            # A fetched file in a new directory is unchecked, because inotify does not watch that directory yet. The
+            # look adds the watch, so the names are taken before the look: any change after it has an event.
+            # The names are popped singly, because other threads add names.
             unchecked = {remote.unchecked.pop() for _ in range(len(remote.unchecked))}
-            names[remote] = unchecked.union(outputs)
+            candidates[remote] = unchecked.union(outputs)
         failures: Failures = {}
 
         def update(remote: Remote) -> None:
             """Examine the candidates of one host again under its lock, and send what it needs."""
             with remote.lock:
-                differences = self._needed(remote, names[remote])
+                differences = self._needed(remote, candidates[remote])
                 # The next sending checks these names again, whatever happens here.
                 remote.unchecked.update(differences)
                 if in_place.hosts:  # Hold back the files that their tasks are still writing, or may delete again.
@@ -158,27 +173,32 @@ class Sender:
         # popped names again.
         sight = self._look(remotes, scans=False)
         for remote in remotes:
-            # After a full scan, all bases are iterated, while another thread may change them.
-            bases = remote.bases.copy() if sight.names is None else remote.bases
-            names[remote].update(_differences(sight, bases))
-        _skip_births(names, in_place)
+            # After a full scan, `_differences` iterates over all bases, which another thread may change meanwhile.
+            is_full_scan = sight.names is None
+            bases = remote.bases.copy() if is_full_scan else remote.bases
+            candidates[remote].update(_differences(sight, bases))
+        _skip_births(candidates, in_place)
         with Progress("sending files") as progress:
             transfer = _Transfer(self._project, progress, stop, is_early=True)
             # `_needed` runs here without the lock, to skip the hosts that need nothing, and again in `update`.
-            for_each([remote for remote in remotes if self._needed(remote, names[remote])], update)
+            for_each([remote for remote in remotes if self._needed(remote, candidates[remote])], update)
         return failures
 
     def _needed(self, remote: Remote, names: Iterable[str]) -> _Differences:
-        """Return the differences among some names that a host needs now."""
+        """Return the differences among some names that a host needs now, and the differences that they depend on.
+
+        ``_can_wait`` records the names that are held back, so that a later sending finds them again.
+        """
         with Tree(self._project) as tree:
             differences = _examined(tree, remote, names)
             needed = {name: stamp for name, stamp in differences.items() if not self._can_wait(remote, name, stamp)}
-            # A directory that a task has created and a deletion by a task are outputs too, and usually wait. But a file
-            # that is sent needs the directories above it, and a directory that is removed must lose its contents first.
+            # Two kinds of outputs would usually wait, but must go with the needed names:
+            # 1. A directory that a task has created, if a name below it is sent.
             parents = {parent for name, stamp in needed.items() if stamp is not None for parent in parents_of(name)}
             mirrored_parents = [name for name in parents if self._project.mirrors(name, is_directory=True)]
-            leaving = [name for name, base in _removed(needed, remote.bases).items() if base.digest == DIRECTORY]
-            return needed | _examined(tree, remote, [*mirrored_parents, *self._ledger.unforwarded_below(leaving)])
+            # 2. A deletion by a task, if the directory above it is removed. That directory must be empty first.
+            removed_dirs = [name for name, base in _removed(needed, remote.bases).items() if base.digest == DIRECTORY]
+            return needed | _examined(tree, remote, [*mirrored_parents, *self._ledger.unforwarded_below(removed_dirs)])
 
     def _can_wait(self, remote: Remote, name: str, stamp: Stamp | None) -> bool:
         """Return whether a difference need not be sent now. If it must be checked again later, note that."""
@@ -231,13 +251,15 @@ class _Transfer:
 
     def _store(self, remote: Remote, tree: Tree, stamps: Mapping[str, Stamp]) -> dict[str, Failure]:
         """Send files, directories and links, and update the host's bases. Return why some of them have failed."""
-        # First announce all entries. Then send the contents that the host needs, in the same order.
+        # First announce all entries. Then send the contents that the host needs, in the same order. An entry whose
+        # `mode` is None is a file whose content follows, and brings the mode with it.
         entries = [self._entry(tree, name, stamp, remote.bases.get(name)) for name, stamp in stamps.items()]
         self._progress.expect(sum(entry.stamp.size for entry in entries if entry.mode is None))
         write_request(remote.link, Store(entries, self._is_early))
         bases = {}
         for name, stamp, mode in entries:
-            if mode is None:  # the content must follow
+            content_follows = mode is None
+            if content_follows:
                 digest = send_file(remote.link, tree, name, stamp, self._count)
             elif stamp.is_file:
                 digest = remote.bases[name].digest  # The content is unchanged.
