@@ -96,14 +96,24 @@ class _Call:
 
 
 class Calls:
-    """The recent calls of all endpoints of one run, through which retries and handlers find their call."""
+    """The recent calls of all endpoints of one run, through which retries and handlers find their call.
+
+    Each attempt of a call goes through these steps:
+
+    1. ``on_attempt`` of the caller's recorder creates the call, or finds it in ``latest`` if this is a retry. It stores
+       the call in ``latest``, and also in ``unserved`` if the attempt has a server.
+    2. ``on_start`` of the server's recorder takes the call out of ``unserved``, and keeps it until ``on_end``.
+    3. The attempt ends at the caller, and the call leaves ``unserved`` if no handler has taken it. After an error, the
+       call is stored in ``latest`` again for its next attempt, because an equal call may have replaced it there.
+    """
 
     def __init__(self) -> None:
         self._numbers = count(1)
         self.latest: BoundedDict[Hashable, _Call] = BoundedDict(_MAX_MATCHED)
         """The latest call under each identifier. A call is stored under up to three, the most precise first:
 
-        1. its ``order``, a unique number that the client has given to the call, if the call has had to wait for a slot;
+        1. its ``order``, the unique number by which the client sorts the calls that wait for a free slot of a server.
+           It is only stored after an attempt has found no server or no slot, and the next attempt removes it;
         2. its key together with its deadline;
         3. its key alone.
         """
@@ -142,15 +152,13 @@ class CallRecorder:
             return
         calls = self._calls
         method = attempt.target.full_name
-        # When the client chooses a server, it sets `count_end` to its own callback for the end of the attempt. So None
-        # means that the attempt has no server, and sends nothing.
-        count_end = attempt.count_end
+        # The client's own callback for the end of the attempt. It is None if the attempt has no server.
+        client_on_end = attempt.count_end
 
         # Find the call that a retry belongs to, by the most precise identifier that is known.
         key = _key(self._name, method, attempt.body)
         key_and_deadline = (key, attempt.deadline)
-        # `order` is a unique number, by which the client sorts the calls that wait for a slot. Once a call may have
-        # several attempts, they share a `request`, which keeps the number of the first attempt.
+        # All attempts of a call have the `order` of the first. Their shared `request` keeps it, once there is one.
         order = (attempt.request or attempt).order
         earlier = None
         if not is_first:
@@ -159,7 +167,7 @@ class CallRecorder:
         calls.latest[key] = call
         calls.latest[key_and_deadline] = call
 
-        if attempt.peer is None or count_end is None:
+        if attempt.peer is None or client_on_end is None:
             # Nothing was sent. Store the call under its order too, so that its next attempt finds it.
             calls.latest[order] = call
             self._note(f"finds no free worker for {call.text}", call.number)
@@ -171,7 +179,7 @@ class CallRecorder:
         # Leave the call where the server's recorder will look for it, in `on_start`.
         unserved = calls.unserved.get((key, attempt.peer.name), {})
         calls.unserved[key, attempt.peer.name] = unserved
-        unserved[call] = None
+        unserved[call] = None  # The dict serves as a set that keeps its order.
 
         def end(peer: Peer, error: StatusError | None) -> None:
             """Record the outcome of the attempt, and then pass it on to the client."""
@@ -188,7 +196,7 @@ class CallRecorder:
                 calls.latest[key_and_deadline] = call
                 text = f"fails {call.text}: {described(error)}"
             self._note(text, call.number)
-            count_end(peer, error)
+            client_on_end(peer, error)
 
         attempt.count_end = end  # Wrap the client's callback, to learn when the attempt ends.
 

@@ -11,8 +11,9 @@ a *trial* call, which either restores it or ejects it again::
 and judge their trials: they call ``restore`` after a success, and ``add`` again after a failure. This table times the
 pauses, and tells the client which nodes it may call.
 
-An ejection is *timed* if this table grants its trials and ends it. The code that adds an *untimed* ejection does both
-itself, as ``places.py`` does for the nodes that fail long-running calls.
+An ejection is *timed* if this table grants its trials and ends it. An *untimed* ejection is left to the code that has
+added it. There are two kinds: ``_clients/silence.py`` ejects a silent node for all methods, and
+``_clients/job_places.py`` ejects a node for one method if ``places.py`` finds that it fails long-running calls.
 
 The rules of this file:
 
@@ -94,7 +95,19 @@ class Tie(enum.IntEnum):
 
 @attrs.define(eq=False)
 class Ejection:
-    """One node that is avoided for one method, or for ``ALL_METHODS``."""
+    """One node that is avoided for one method, or for ``ALL_METHODS``.
+
+    Three fields hold the state of a timed ejection:
+
+    | state         | ``trials`` | ``restored_at`` | at the time ``due``, :meth:`Ejections.on_time` ...         |
+    | ------------- | ---------- | --------------- | ---------------------------------------------------------- |
+    | pause         | 0          | infinite        | offers a trial, or first waits for another method's trial  |
+    | trial offered | above 0    | either          | removes the ejection, because the offer was not used up    |
+    | on trial      | 0          | finite          | removes it if the probation is over, else acts as in pause |
+
+    :meth:`Ejections.begin` uses up an offer, one call at a time, and the first call sets ``restored_at``. After a
+    failed trial, a new ``Ejection`` replaces this one, and begins with its pause.
+    """
 
     node: NodeInfo
     method: str
@@ -110,13 +123,7 @@ class Ejection:
     breaks: Tie = Tie.NONE
     """The strongest tie of the calls that avoid the node. Calls with a stronger tie still go to it."""
     due: float = attrs.Factory(lambda self: self.since + self.pause, takes_self=True)
-    """When :meth:`Ejections.on_time` must look at this ejection next. That depends on its state:
-
-    * During the pause (no ``trials``, infinite ``restored_at``), it is the end of the pause.
-    * While a trial is offered (``trials`` above 0), it is when the unused offer expires. This also holds for a further
-      offer to a node that is on trial already.
-    * On trial (finite ``restored_at``), it is the time of the next trial, or the end of the probation if that is first.
-    """
+    """When the current state ends; see the table above."""
     trials: int = 0
     """How many trial calls the node may get now. While this is above 0, the ejection diverts no call."""
     restored_at: float = math.inf
@@ -181,10 +188,9 @@ class Ejections:
             and not ejection.trials
         ]
 
-        # Sort the ejected nodes into three groups: silent, broken and slow. An untimed ejection for one method is a
-        # pause from ``places.py``, for a node that fails long-running calls, so that node counts as broken too. An
-        # untimed ejection for all methods is that of a silent node.
+        # Sort the ejected nodes into three groups: silent, broken and slow.
         silent = {ejection.node.id for ejection in in_force if ejection.reason is Reason.SILENT}
+        # An untimed ejection for this method means that the node fails long-running calls, so it counts as broken too.
         broken = {
             ejection.node.id
             for ejection in in_force
@@ -231,8 +237,8 @@ class Ejections:
     def restore(self, ejection: Ejection, now: float) -> None:
         """End an ejection because the node has recovered, and offer trials where the cause may have been the same.
 
-        Ejections for ``ALL_METHODS`` get no early trial. They come from the circuit breaker, which sets its own pause,
-        or belong to a silent node, and are untimed.
+        Ejections for ``ALL_METHODS`` get no early trial: the circuit breaker sets its own pause, and the ejection of a
+        silent node is untimed.
         """
         self.remove(ejection)
         for remaining in self.current.values():
@@ -268,17 +274,17 @@ class Ejections:
 
     def on_time(self, now: float) -> None:
         """Offer trials to the nodes whose pause is over, and end the ejections that are over."""
-        # The nodes for which some method has trials that cost nothing, because a failed trial is repeated elsewhere.
-        has_free_trials = {ejection.node.id for ejection in self.current.values() if ejection.is_repeatable}
+        # A failed trial fails a call, unless the call is repeatable. So if a node is also ejected for a method with
+        # repeatable calls, that method tests the node first.
+        repeatable_nodes = {ejection.node.id for ejection in self.current.values() if ejection.is_repeatable}
         for ejection in [ejection for ejection in self.current.values() if ejection.due <= now]:
-            # A failed trial of this method would fail a call, so a method with free trials should test the node first.
-            can_wait = (
-                ejection.node.id in has_free_trials and not ejection.is_repeatable and ejection.method != ALL_METHODS
+            other_method_goes_first = (
+                ejection.node.id in repeatable_nodes and not ejection.is_repeatable and ejection.method != ALL_METHODS
             )
             if ejection.trials or now >= ejection.restored_at:
                 # The offered trial was never used, or the probation has passed without a failure.
                 self.remove(ejection)
-            elif can_wait and now < ejection.since + MAX_PAUSE:
+            elif other_method_goes_first and now < ejection.since + MAX_PAUSE:
                 # Wait for that other method, but at most for the longest pause. If the other method's trial succeeds,
                 # `restore` offers this trial immediately.
                 ejection.due = ejection.since + MAX_PAUSE

@@ -11,6 +11,7 @@ partition, and the flag ``writable``, which says that this node's side may conti
   by a minute at most unless a node of an old version is present.
 * A node is *new* at first, and *sure* of its own count once it has been writable for a while. A node that is not sure
   *follows* halted members: it halts too, because they may remember voters that it does not (``halt_follower.py``).
+* A node is *outdated* once it has met a member with much newer voters. Its own voters then give it no quorum.
 
 The ordinary path, for ``a b c`` cut off from ``d e``:
 
@@ -164,7 +165,7 @@ class PartitionSnapshot:
     suspected: tuple[str, ...] = ()
     """The ids of the suspect voters that may still refute."""
     is_renewing: bool = False
-    """Whether the voters have generations."""
+    """Whether generations of voters begin and expire: the settings allow that, and all nodes support it."""
     proof: Proof | None = None
     """The state of the prover, if the strategy has one."""
     valid_until: float = math.inf
@@ -223,6 +224,24 @@ class _Finding:
 
 class PartitionMachine:
     """Tracks membership events and decides whether the cluster is partitioned.
+
+    With a strategy, the node is writable while all of these conditions hold:
+
+    1. The voters that are not missing are a quorum. ``_quorum`` counts them anew each time.
+    2. The node is not cut off: ``_isolated_until`` is None. ``SelfIsolated`` makes that time infinite,
+       ``IsolationEnded`` sets the real end, and :meth:`on_timer` clears it at that end.
+    3. The node does not follow halted members (``_follows``). ``_conclude`` begins and ends following. A stable point,
+       the adoption of newer voters (:meth:`hear`) or the lease can end it too.
+    4. The node is not held back (``_is_held_back``). ``_hold_back`` describes who sets and clears that flag.
+    5. Its proof has not expired (``_valid_until``).
+
+    ``_counts_enough`` checks 1 and 2, a snapshot's ``has_quorum`` covers 1 to 3, and ``_voters_allow`` checks 1 to 4.
+
+    The report of a partition has two parts. Both are set if a known partition suffers another large loss:
+
+    * ``_is_suspected`` lasts from ``PartitionSuspected`` until the next stable point, or until no voter is lost. It is
+      about the partition, whereas ``_voters.suspected`` has the single nodes that may still refute a suspicion.
+    * ``_detected`` has the unreachable ids from ``PartitionDetected`` (``_detect``) to ``PartitionHealed`` (``_heal``).
 
     The next stable point is in one of three states:
 
@@ -462,9 +481,9 @@ class PartitionMachine:
         if not isinstance(event, NodeEvent):
             return []
 
-        # ``may_postpone`` must be decided first, because ``apply`` replaces what was known about the node. With
-        # ``keeps_forgotten``, a reaped voter keeps its vote, so that a halted side cannot become writable by waiting.
+        # This must be decided before ``apply``, which replaces what was known about the node.
         may_postpone = not isinstance(event, NodeUpdated) or self._waits_for(event.node)
+        # With ``keeps_forgotten``, a reaped voter keeps its vote, so a halted side cannot become writable by waiting.
         is_change = self._voters.apply(event, now, keeps_forgotten=self._is_held_back)
         if is_change and may_postpone:
             self._postpone(now)
@@ -484,21 +503,23 @@ class PartitionMachine:
         return not (has_past or voters.lost or voters.suspected)
 
     def _waits_for(self, node: NodeInfo) -> bool:
-        """Return whether a change that ``node`` reports about itself postpones this node's next stable point.
+        """Return whether an update of the member ``node`` postpones this node's next stable point.
 
-        Such a change is that the node has halted or continued, or that its tags make it count towards a static quorum
-        or no longer do. That only matters while this node is not sure, or is held back.
+        The update says that the member has halted or continued, or that its tags have changed whether it counts towards
+        a static quorum. The result depends on the state of this node:
+
+        * Sure, and not held back: no update postpones the stable point.
+        * New: every update does, because a new node compares the number of halted members with that of the others.
+        * Otherwise: every update does, except the news that one more member has halted by its own count.
         """
         if self._voters.follower.trust is Trust.SURE and not self._is_held_back:
             return False
-        # If this node has been sure before, it follows until no member is halted by its own count, however many there
-        # are. So it can ignore the news that one more member has halted in that way. Such news may arrive late, because
-        # many of the nodes that would relay it are lost. A report that also changes the tags is not ignored, because
-        # tags can change a quorum.
+        # One more halt changes nothing for a node that is not new: it follows while any member is halted by its own
+        # count. And such news may arrive late, because many of the nodes that would relay it are lost. An update that
+        # also changes the tags is not ignored, because tags can change a quorum.
         before = self._voters.nodes.get(node.id)
-        is_one_more = node.is_halted and not node.is_following and before is not None and before.tags == node.tags
-        # A new node ignores no report, because it compares the number of halted nodes with the number of the others.
-        return self._voters.follower.trust is Trust.NEW or not is_one_more
+        is_one_more_halt = node.is_halted and not node.is_following and before is not None and before.tags == node.tags
+        return self._voters.follower.trust is Trust.NEW or not is_one_more_halt
 
     def reset(self, nodes: Iterable[NodeInfo], now: float) -> list[ClusterEvent]:
         """Reload all nodes that membership remembers, including the nodes that have left; the voters stay."""
@@ -568,7 +589,10 @@ class PartitionMachine:
         self._waits_for_suspects = False
 
     def _postpone(self, now: float) -> None:
-        """Postpone the next stable point after a change; by a minute at most, if all nodes support generations."""
+        """Count the wait for the next stable point from this change.
+
+        If all nodes support generations, a pending stable point is only postponed by the changes of the first minute.
+        """
         if self._stable_at() is None or not self._renewal.is_active:
             self._restart_clock(now)
         elif now < self._unstable_since + _MINUTE:
@@ -649,11 +673,11 @@ class PartitionMachine:
         return PartitionSuspected(lost=voters.infos(voters.lost), kept=voters.alive(), zones=zones, at=now, cause=cause)
 
     def _hold_back(self) -> None:
-        """Revoke the permission to continue once failures cost the quorum; restore it if no voter is lost.
+        """Set ``_is_held_back`` if the failed voters cost the quorum, and otherwise clear it if no voter is lost.
 
-        Between these two cases, the flag stays as it is. For example, if only some voters have returned, the node has
-        a quorum again but is still held back. The next stable point (``_settle``) then clears the flag, unless the
-        node adopts the voters of a writable node before that (``hear``).
+        If only some voters have returned, the node may have a quorum again but is still held back. Two other methods
+        change the flag: ``_settle`` decides it anew at each stable point, and ``hear`` clears it when the node adopts
+        the voters of a writable node.
         """
         if self._config.strategy is None:
             return
@@ -683,7 +707,8 @@ class PartitionMachine:
         voters = self._voters
         is_renewing = self._is_renewing
         if not is_renewing and self._is_held_back and voters.forgotten and voters.n_not_halted():
-            # A member that may continue is present, so dropping the forgotten voters cannot make a minority writable.
+            # The *forgotten* voters were reaped by membership, but have kept their votes. A member that may continue is
+            # present, so dropping them cannot make a minority writable.
             voters.drop_forgotten()
 
         # Find out what the stable point would conclude.
@@ -702,10 +727,11 @@ class PartitionMachine:
         # The stable point is reached.
         self._changed_at = None
         self._is_suspected = False
+        # With generations, a stable point does not end the following of a new node. That node waits until the halted
+        # members no longer count, or until it adopts the voters of a writable node (``hear``).
         if not (is_renewing and voters.follower.trust is Trust.NEW):
-            # The node may stop following halted members now. A new node does so if they are outnumbered by the others.
-            # With generations, a new node skips this. It waits until the halted members no longer count, or until it
-            # adopts the voters of a writable node (``hear``).
+            # The node stops following if no member is halted by its own count. A new node instead stops if such members
+            # are outnumbered by the members that are not halted.
             voters.follower = voters.follower.after_stable_point(voters.halt_counts(), voters.n_not_halted())
         self._is_held_back = self._config.strategy is not None and finding.quorum is not True
         if finding.is_partition:
@@ -724,21 +750,22 @@ class PartitionMachine:
         # Many missing voters are only a partition if one was suspected or reported. Voters that have failed one by one
         # over a long time are not.
         is_large = (self._is_suspected or bool(self._detected)) and self._is_large(len(lost))
-        # A loss only costs the quorum if the side would have a quorum without the loss. For example, two nodes with
-        # ``StaticQuorum(3)`` never had a quorum, so the failure of one of them is not a partition. With generations,
-        # all voters together always count as a quorum here. ``_quorum({})`` is not asked, because it returns False on
-        # an *outdated* node, which has met a member with much newer voters.
-        could_continue = self._has_generations or self._quorum({}) is True
-        is_costly = self._config.strategy is not None and quorum is not True and could_continue
+        # A loss only costs the quorum if all voters together are a quorum. For example, two nodes with
+        # ``StaticQuorum(3)`` never had a quorum, so the failure of one of them is not a partition.
+        # With generations, that is taken for granted, because ``_quorum({})`` would deny it on an outdated node.
+        all_voters_suffice = self._has_generations or self._quorum({}) is True
+        costs_quorum = self._config.strategy is not None and quorum is not True and all_voters_suffice
         is_by_lease = isinstance(self._config.strategy, LeaseQuorum)
-        return _Finding(bool(lost) and (is_large or is_costly or is_by_lease), quorum)
+        return _Finding(bool(lost) and (is_large or costs_quorum or is_by_lease), quorum)
 
     def _quorum(self, lost: Mapping[str, float]) -> bool | None:
-        """Return whether this side has a quorum without the ``lost`` voters; None if the strategy cannot decide."""
+        """Return whether this side has a quorum without the ``lost`` voters; None if the strategy cannot decide.
+
+        None does not allow the node to continue, so ``is not True`` in the callers means "has no quorum".
+        """
         if self._has_generations:
             voters = self._voters
             strategy = self._config.strategy
-            # A node is *outdated* if it has met a member with much newer voters. Its own voters then give no quorum.
             return not voters.follower.is_outdated and voters.has_quorum(strategy, lost)
         side = Side(self._voters.boots, lost, self._voters.n_matching(lost), self._lease)
         return decide(self._config.strategy, side)
