@@ -102,11 +102,11 @@ def _naming_columns(convert: Callable[[Any], Any], whole: Any, names: list[str],
 
 
 def _table(frame: Any) -> Any:
-    """Return a frame as an Arrow table, or raise ``TypeError`` if Polars would not read the same dtypes back."""
+    """Return the Arrow table to send for a frame; raise ``TypeError`` if the receiver would get other dtypes."""
     dtypes = frame.dtypes
-    table = None if any(isinstance(dtype, pl.Object) for dtype in dtypes) else _exported(frame)
+    table = None if any(isinstance(dtype, pl.Object) for dtype in dtypes) else _frame_to_arrow(frame)
     # Importing the table without its rows shows which dtypes the receiver would get.
-    if table is None or _imported(table.slice(0, 0)).dtypes != dtypes:
+    if table is None or _frame_from_arrow(table.slice(0, 0)).dtypes != dtypes:
         # The user only sees this error for a frame of one column, because `_naming_columns` retries each column alone.
         # So `dtypes[0]` is the faulty dtype. An enum is named by its base type, because its full name has its values.
         shown = dtypes[0].base_type() if "Enum" in str(dtypes[0]) else dtypes[0]
@@ -114,7 +114,7 @@ def _table(frame: Any) -> Any:
     return table
 
 
-def _exported(frame: Any) -> Any:
+def _frame_to_arrow(frame: Any) -> Any:
     """Return a frame as an Arrow table.
 
     Polars before 2.2 exports slices of nested columns with wrong offsets, so such columns are copied first. The result
@@ -203,7 +203,7 @@ def _decode(stream: memoryview) -> Any:
     if len(set(table.column_names)) < table.num_columns:
         raise ValueError("two columns have the same name")
     return _naming_columns(
-        lambda part: _imported(_detached(part, message_bytes)),
+        lambda part: _frame_from_arrow(_detached(part, message_bytes)),
         table,
         table.column_names,
         lambda position: table.select([position]),
@@ -212,8 +212,10 @@ def _decode(stream: memoryview) -> Any:
 
 def _detached(table: Any, message_bytes: int) -> Any:
     """Return the table with copies of the columns that have less than an eighth of ``message_bytes``."""
-    # If not even a column of 0 bytes counts as small, the message is so short that copying is not worth it.
-    if not table.num_rows or not is_small_part(0, message_bytes):
+    if not table.num_rows:
+        return table
+    is_worth_copying = is_small_part(0, message_bytes)  # In a short message, not even an empty column counts as small.
+    if not is_worth_copying:
         return table
     columns = [
         pa.concat_arrays(column.chunks) if is_small_part(column.get_total_buffer_size(), message_bytes) else column
@@ -222,7 +224,7 @@ def _detached(table: Any, message_bytes: int) -> Any:
     return pa.table(columns, schema=table.schema)
 
 
-def _imported(table: Any) -> Any:
+def _frame_from_arrow(table: Any) -> Any:
     """Return an Arrow table as a frame, if Polars can safely read all its types."""
     for field in (inner for column in table.schema for inner in fields_in(column)):
         kind = field.type
@@ -292,7 +294,7 @@ def _spend_on(columns: Iterable[Any]) -> None:
     for series in columns:
         if series.dtype.is_nested() or series.dtype in (pl.Categorical, pl.Enum):
             with naming(f"column {series.name!r:.60}"):
-                array = _exported(series.to_frame()).column(0)
+                array = _frame_to_arrow(series.to_frame()).column(0)
                 values += free_values(array)
                 repeated += repeated_bytes(array)
         else:  # A column of the dtype Null has only free values. In any other column, assume one byte for each value.

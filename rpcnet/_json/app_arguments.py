@@ -41,7 +41,7 @@ from .values import Values
 
 log = logging.getLogger("rpcnet.node")
 
-_OF_DEFAULTS = (bool, str, list, dict, Decimal, Path, dt.datetime, dt.date, dt.time, dt.timedelta)
+_TYPES_OF_DEFAULTS = (bool, str, list, dict, Decimal, Path, dt.datetime, dt.date, dt.time, dt.timedelta)
 """The types of defaults that count as an annotation, subclasses first."""
 _BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 _LOSES_ZERO = re.compile(r"\d+\.\d+0")
@@ -90,13 +90,14 @@ def _argument(spec: str, factory: Any, name: str, parameter: inspect.Parameter, 
     if isinstance(default, bool) and text.lower() in _BOOLEANS:
         return _BOOLEANS[text.lower()]
     kind = _type_of_default(default)
-    if kind is not Any and not _replaces_word(text, default):
+    default_suggests_type = kind is not Any
+    if default_suggests_type and not _replaces_word(text, default):
         with suppress(ApplicationConfigError):  # The default is only a hint, so a text of another type is allowed.
             return _typed(spec, name, kind, text)
 
     # Rules 3 and 4 guess the type, so warn if the result may surprise the user.
     value = False if text.lower() == "false" else _typed(spec, name, Any, text)
-    if kind is not Any or text in ("True", "False", "TRUE", "FALSE", "None"):
+    if default_suggests_type or text in ("True", "False", "TRUE", "FALSE", "None"):
         log.warning("%s: %s: is passed as %s; annotate the parameter", spec, name, type(value).__name__)
     elif _LOSES_ZERO.fullmatch(text):
         log.warning("%s: %s: is a number, without its last 0; annotate the parameter as float or str", spec, name)
@@ -170,7 +171,7 @@ def _type_of_default(default: object) -> Any:
         return type(default) | None
     if type(default) in (int, float):
         return int | float | None  # A default such as timeout=5 does not mean that 0.5 is wrong.
-    return next((kind | None for kind in _OF_DEFAULTS if isinstance(default, kind)), Any)
+    return next((kind | None for kind in _TYPES_OF_DEFAULTS if isinstance(default, kind)), Any)
 
 
 def _method_for(spec: str, name: str, annotation: Any) -> MethodDefinition:
