@@ -18,6 +18,17 @@ and a failed voter keeps its vote. New members get their votes in one of two way
 A node's own count can be wrong. If f joins ``d e`` while they are cut off from ``a b c``, it misses nobody. So f
 *follows* the halted members d and e: it halts too. ``halt_follower.py`` decides that from :meth:`Voters.halt_counts`.
 
+A voter moves through these states. If it turns out to be alive, ``_account`` takes it back to the first::
+
+    state       listed in                   entered when                                            by
+    alive       `boots`                     it gets its vote                                        `admit`
+    suspected   `boots`, `suspected`        membership suspects it                                  `_account`
+    lost        `boots`, `lost`             it has not refuted in time                              `count_lost`
+                                            or membership declares it failed                        `_account`
+    forgotten   `boots`, `lost`,            membership reaps it while this node lacks a quorum      `apply`, `reset`
+                `forgotten`
+    dropped     nowhere                     it loses its vote                                       `_drop`
+
 The rules of this file:
 
 * A voter is *lost* while it is failed, or suspect for longer than a refutation takes to arrive. So the suspicions that
@@ -151,26 +162,24 @@ class Voters:
     def halt_counts(self) -> HaltCounts:
         """Count the halted members that this node may have to follow: they are reachable, and have no older voters."""
         # A node is *sure* while it has been writable for long enough to trust its own count. The later a node was
-        # sure, the newer its voters are, and the newer voters decide. So this node ignores a halted member that was
-        # last sure earlier than itself. A member that has not said when it was sure counts.
+        # sure, the newer its voters are, and the newer voters decide. So first find out when this node was last sure.
         #
-        # This node's own time needs a correction if its event loop stalls. It is then *blind*: it may have missed a cut
-        # since `blind_since`, so it cannot claim to have been sure after that. But even a blind node has reached a
-        # quorum since its oldest generation, `live[0]`, began. For example, if this node believes that it was sure at
-        # second 50, has been blind since second 40, and has an oldest generation from second 45, then it counts as last
-        # sure at second 45.
-        confirmed_at = self.generations.live[0].since
+        # A node whose event loop stalls is *blind*: it may have missed a cut since `blind_since`, which is otherwise
+        # infinite. It cannot claim to have been sure after that time, or after the start of its oldest generation if
+        # that is later, because even a blind node has reached a quorum since that start.
+        oldest_generation_at = self.generations.live[0].since
         follower = self.follower
-        sure_at = min(follower.sure_at, max(follower.blind_since, confirmed_at))
+        own_sure_at = min(follower.sure_at, max(follower.blind_since, oldest_generation_at))
         if follower.trust is Trust.UNTRIED:
             # This node has only been writable during a mass join, in which nobody is suspected. It may have joined
             # beyond a cut, so no voters count as older than its own.
-            sure_at = -math.inf
+            own_sure_at = -math.inf
+        # Leave out the members that were last sure earlier than this node. A member that has not said when stays in.
         # One truth value for each member that counts: True if it only follows others, False if it lacks a quorum.
         only_follows = [
             follows
             for node_id, follows in self.halted.items()
-            if self._is_reachable(node_id) and self.sure_at.get(node_id, math.inf) >= sure_at
+            if self._is_reachable(node_id) and self.sure_at.get(node_id, math.inf) >= own_sure_at
         ]
         n_following = only_follows.count(True)
         return HaltCounts(n_halted=len(only_follows) - n_following, n_following=n_following)
@@ -226,10 +235,11 @@ class Voters:
             Whether the event is a change that postpones the next stable point.
         """
         node = event.node
-        has_counted = node.id in self._matching  # Whether the node has counted towards a static quorum so far.
+        # New tags can change whether the node counts towards a static quorum, which postpones the stable point.
+        matched_before = node.id in self._matching
         if node.id == self.local_id:
             self.put(attrs.evolve(node, state=NodeState.ALIVE))
-            return has_counted != (node.id in self._matching)
+            return matched_before != (node.id in self._matching)
         before = self.nodes.get(node.id)
         match event:
             case NodeLeft():
@@ -243,7 +253,7 @@ class Voters:
                 if before is None:
                     return False
                 self.put(node)
-                return _halt_state(before) != _halt_state(node) or has_counted != (node.id in self._matching)
+                return _halt_state(before) != _halt_state(node) or matched_before != (node.id in self._matching)
             case _:
                 # The node has joined, restarted, recovered, failed or become suspect. Only a change of who is present
                 # postpones the stable point, so a suspicion and its refutation do not.
@@ -263,16 +273,16 @@ class Voters:
 
         ``known`` includes the nodes that have left. For ``keeps_forgotten``, see :meth:`apply`.
         """
-        # Drop the nodes that membership has forgotten, and the nodes that have left. With `keeps_forgotten`, forgotten
-        # voters keep their votes. `others` are the forgotten nodes without a vote, which are always dropped.
-        gone = [node_id for node_id in self.boots if node_id not in known and node_id != self.local_id]
+        # Drop the voters that membership has forgotten, unless they keep their votes, and the nodes that have left.
+        voters_to_drop = [node_id for node_id in self.boots if node_id not in known and node_id != self.local_id]
         if keeps_forgotten:
-            self.forgotten.update({node_id: None for node_id in gone if node_id in self.lost})
-            gone = []
+            self.forgotten.update({node_id: None for node_id in voters_to_drop if node_id in self.lost})
+            voters_to_drop = []
         left = [node_id for node_id, node in known.items() if node.state is NodeState.LEFT]
-        self._drop(gone + left)
-        others = [node_id for node_id in self.nodes if node_id not in known and node_id not in self.boots]
-        self._drop(others)
+        self._drop(voters_to_drop + left)
+        # A forgotten node without a vote is always dropped.
+        non_voters = [node_id for node_id in self.nodes if node_id not in known and node_id not in self.boots]
+        self._drop(non_voters)
 
         # Store the remaining nodes.
         rest = [node for node in known.values() if node.id != self.local_id and node.state is not NodeState.LEFT]
