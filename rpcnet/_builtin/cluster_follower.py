@@ -12,6 +12,17 @@ node that answers, for as long as that works. Then the next round begins. For ex
 3. The second round tries the members that were alive, in random order, and then the seeds. B answers, and its list
    replaces the old one.
 
+The start of the client has three states. ``enter`` waits until the first state is over::
+
+    state                               `_is_start_decided`     `_has_begun`
+    the first round is trying seeds     unset                   False
+    the first round has failed          set                     False
+    any round has followed a node       set                     True
+
+The task ``_query_sources`` looks up the seeds. After a failed round, ``_pause`` wakes that task with
+``_query_requested``, and waits briefly for ``_query_finished``. A Trio event cannot be cleared, so each of the two is
+replaced by the task that waits for it.
+
 The rules of this file:
 
 * The client only gives up if its very first round fails, and it was not told to join in the background.
@@ -65,8 +76,8 @@ _ASK_INTERVAL = 30.0
 _LOST_ASKED = 3
 """How many of the lost members are asked at a time whether they see more nodes than the followed node."""
 # The first and the longest pause between two such attempts to find a larger side, in seconds.
-_FIRST_DOUBT = 1.0
-_LONGEST_DOUBT = 60.0
+_FIRST_SEARCH_PAUSE = 1.0
+_LONGEST_SEARCH_PAUSE = 60.0
 _ANSWER_TIMEOUT = 1.0
 """Seconds that a round waits for the seed sources after its pause. A later answer is used by the next round."""
 
@@ -105,16 +116,16 @@ class ClusterFollower(ClientPorts):
     """The state machine that turns the node's reports into snapshots and events."""
     _rounds: Redialling = attrs.field(init=False)
     """Computes the pause after a failed round."""
-    _has_result: trio.Event = attrs.field(factory=trio.Event)
+    _is_start_decided: trio.Event = attrs.field(factory=trio.Event)
     """Set when a node is followed for the first time, or when the first round has failed."""
-    _needs_seeds: trio.Event = attrs.field(factory=trio.Event)
+    _query_requested: trio.Event = attrs.field(factory=trio.Event)
     """Asks for an early query of the seed sources."""
-    _has_seeds: trio.Event = attrs.field(factory=trio.Event)
+    _query_finished: trio.Event = attrs.field(factory=trio.Event)
     """Set when that query has finished."""
     _has_begun: bool = False
     """Whether any node has ever sent its complete state."""
     _is_closing: bool = False
-    _begun_at: float = 0.0
+    _followed_since: float = 0.0
     """When the followed node last sent its complete state."""
     _has_lost_node: trio.Event = attrs.field(factory=trio.Event)
     """Set when the followed node reports that it suspects a member, or that a member has failed."""
@@ -139,7 +150,7 @@ class ClusterFollower(ClientPorts):
         Raises:
             JoinError: no seed could be followed; the message lists each seed with its answer.
         """
-        await self._has_result.wait()
+        await self._is_start_decided.wait()
         if not self._has_begun:
             listed = "; ".join(f"{seed}: {answer}" for seed, answer in self.answers.items())
             problem = f"no node of the cluster could be reached: {listed}"
@@ -161,24 +172,24 @@ class ClusterFollower(ClientPorts):
         """Query the sources of the seeds at intervals, and whenever a round has failed."""
         while True:
             with trio.move_on_after(_ASK_INTERVAL * self.rng.uniform(0.8, 1.2)):
-                await self._needs_seeds.wait()
-            self._needs_seeds = trio.Event()
+                await self._query_requested.wait()
+            self._query_requested = trio.Event()
             # `_pause` may replace this event during the query. It then waits for the next query, and not for this one.
-            has_seeds = self._has_seeds
+            query_finished = self._query_finished
             routes = [Route(self.endpoint, address) for address in await self.book.addresses()]
             # While the client still has two ports, it is not known from which of them a new address should be dialled.
             if routes and len(self.endpoints) == 1:
                 self.seeds = routes
-            has_seeds.set()
+            query_finished.set()
 
     async def _pause(self, seconds: float) -> None:
         """Wait between two rounds, and let the sources of the seeds be queried meanwhile."""
-        self._has_seeds = trio.Event()
-        self._needs_seeds.set()
+        self._query_finished = trio.Event()
+        self._query_requested.set()
         await trio.sleep(seconds)
         if not self.book.is_static:
             with trio.move_on_after(_ANSWER_TIMEOUT):
-                await self._has_seeds.wait()
+                await self._query_finished.wait()
 
     # --- reporting the waiting calls, so that an autoscaler can see them in the metrics of the followed node
 
@@ -219,15 +230,15 @@ class ClusterFollower(ClientPorts):
             old_addresses = {seed.address for seed in self.seeds}  # To recognize new seeds after the pause.
             has_followed = await self._round(self._routes(first=new_seeds))
             new_seeds = []
-            # `_has_result` is set when a node first sends its state. If it is still unset, the first round has failed.
-            if not self._has_result.is_set():
-                self._has_result.set()
+            has_first_round_failed = not self._is_start_decided.is_set()
+            if has_first_round_failed:
+                self._is_start_decided.set()
                 if self.keeps_trying is None:
                     return
                 self._settle_on_one_port(self.keeps_trying)
             # Start the next round immediately if this round has followed a node for a while. Otherwise back off.
             now = trio.current_time()
-            if has_followed and now - self._begun_at >= _MIN_FOLLOWED:
+            if has_followed and now - self._followed_since >= _MIN_FOLLOWED:
                 self._rounds.succeeded(_ROUNDS)
             else:
                 self._rounds.failed(_ROUNDS, _NONE_FOLLOWED, now)
@@ -311,17 +322,18 @@ class ClusterFollower(ClientPorts):
         If the followed node has lost most members, it may be on the minority side of a partition. So a few of the lost
         members are asked, with exponential backoff. A member is better if it sees more live nodes.
         """
-        pause = 0.0
+        pause = 0.0  # It stays 0 while the followed node sees at least half of the members.
         while not self._larger_side:  # `_compare_side` sets it, and `_routes` clears it for the next round.
             await trio.sleep(pause)
             snapshot = self._followed.snapshot()
             self._has_lost_node = trio.Event()
             lost = [node for node in snapshot.nodes if node.state in (NodeState.SUSPECT, NodeState.FAILED)]
-            if len(lost) <= len(snapshot.alive()):  # The node is not in a minority, so wait until it loses more.
+            is_in_minority = len(lost) > len(snapshot.alive())
+            if not is_in_minority:
                 pause = 0.0
                 await self._has_lost_node.wait()
                 continue
-            pause = min(2 * pause, _LONGEST_DOUBT) if pause else _FIRST_DOUBT
+            pause = min(2 * pause, _LONGEST_SEARCH_PAUSE) if pause else _FIRST_SEARCH_PAUSE
             with trio.move_on_after(self.config.connect_timeout) as scope:
                 async with trio.open_nursery() as nursery:
                     for node in self.rng.sample(lost, min(len(lost), _LOST_ASKED)):
@@ -359,16 +371,16 @@ class ClusterFollower(ClientPorts):
 
     def _note_following(self, route: Route) -> None:
         """Record that a node has sent its complete state. The first such node decides which port the client keeps."""
-        self._begun_at = trio.current_time()
+        self._followed_since = trio.current_time()
         if not self._has_begun:
             self._has_begun = True
             self.keep_only(route.endpoint)
             self.seeds = [seed for seed in self.seeds if seed.endpoint is route.endpoint]
-            self._has_result.set()
+            self._is_start_decided.set()
 
     def _log_failure(self, route: Route, answer: str, *, is_usual: bool = False) -> None:
         """Log why a node is not followed. During the first round, also keep the reason for the ``JoinError``."""
-        if not self._has_result.is_set():
+        if not self._is_start_decided.is_set():
             self.answers[route.address] = answer
         # A worker process follows the node that has started it, and may lose that node during an ordinary shutdown. If
         # anything else is wrong, the node logs that itself.

@@ -172,12 +172,13 @@ class Writer:
 
         timeout = _PATIENCE * self._peers.call_timeout
         _, failures = await self._peers.ask(work, decide, timeout=timeout)
-        # A change without an answer goes to the next node if it cannot have been applied, or may be applied twice.
+        # UNREACHABLE makes `make` try the next node, and UNKNOWN is final. So a change that was sent but not answered
+        # becomes UNREACHABLE if it cannot have been applied, or if applying it twice is harmless.
         for node_id, error in failures.items():
             never_ran = getattr(error, "never_ran", True)
             for number in work[node_id]:
-                is_open = results.get(number, Result(Outcome.UNREACHABLE)).outcome is Outcome.UNKNOWN
-                if is_open and (never_ran or changes[number].may_repeat):
+                is_unanswered = results.get(number, Result(Outcome.UNREACHABLE)).outcome is Outcome.UNKNOWN
+                if is_unanswered and (never_ran or changes[number].may_repeat):
                     results[number] = Result(Outcome.UNREACHABLE)
         return results
 
@@ -205,10 +206,10 @@ class Writer:
         results = [Result(Outcome.UNKNOWN)] * len(changes)
         # On a side of a partition without a quorum, reject the changes that depend on the current value: the other side
         # may be changing the same number. Plain values are written on both sides, and the later write wins.
-        may_depend_on_value = self._peers.node.membership.writable
+        has_quorum = self._peers.node.membership.writable
         async with self._locks.hold(change.key for change in changes):
             todo = dict(enumerate(changes))
-            for number in [number for number, change in todo.items() if not (may_depend_on_value or change.may_repeat)]:
+            for number in [number for number, change in todo.items() if not (has_quorum or change.may_repeat)]:
                 results[number] = Result(Outcome.HALTED)
                 del todo[number]
             await self._write(todo, request, results)
@@ -217,11 +218,18 @@ class Writer:
     async def _write(self, todo: Mapping[int, Change], request: Request, results: list[Result]) -> None:
         """Apply changes whose keys are locked, and repeat those for which a replica has a later entry.
 
-        ``todo`` has the changes by their index in ``results``, where their outcomes are stored.
+        ``todo`` has the changes by their index in ``results``, where their outcomes are stored. Each round has three
+        steps:
+
+        1. Read the current entries, and make sure that the request's version is above theirs.
+        2. Apply the changes, and write the new entries to the replicas.
+        3. The replicas report the keys of which they have later versions. Keep those changes for the next round, which
+           applies them on top of these versions.
         """
         version = request.version
-        since = request.unchanged_since
-        to_read = {change.key for change in todo.values() if since is not None or not _is_blind(change)}
+        since = request.unchanged_since  # Only set for a loaded value; see `begin_load`.
+        # A plain put does not depend on the current entry, so it needs no read from the other replicas.
+        to_read = {change.key for change in todo.values() if since is not None or not _is_plain_put(change)}
         for round_number in range(_ROUNDS):
             current = await self._current(todo.values(), to_read)
             latest = max((entry.version for entry in current.values()), default=_NEVER_WRITTEN)
@@ -239,10 +247,9 @@ class Writer:
                     return
                 version = renewed
             written = self._apply(todo, version, current, results)
-            # Replicas report the keys of which they have later versions. The next round applies those changes again,
-            # on top of these versions.
-            to_read = await self._tell(written) if written else set()
-            todo = {number: change for number, change in todo.items() if change.key in to_read}
+            overtaken = await self._tell(written) if written else set()
+            todo = {number: change for number, change in todo.items() if change.key in overtaken}
+            to_read = overtaken
             if not todo:
                 return
         _conclude(todo, Outcome.UNKNOWN, results)
@@ -284,21 +291,22 @@ class Writer:
         peers = self._peers
         places = {key: peers.places(key) for key in entries}
         work = {node_id: {key: entries[key] for key in keys} for node_id, keys in by_node(places).items()}
-        later, failures = await peers.ask(work, keep_all)
-        took = Counter(key for node_id in later for key in work[node_id])  # How many nodes have stored each key.
+        later_keys_by_node, failures = await peers.ask(work, keep_all)
+        # Every node that has answered has a copy of the keys that it was sent.
+        copies = Counter(key for node_id in later_keys_by_node for key in work[node_id])
         for node_id in failures:
             self._miss(node_id, work[node_id])
         missed = {key for node_id in failures for key in work[node_id]}
-        await self._tell_others({key: entries[key] for key in missed}, places, took)
-        return set().union(*later.values())
+        await self._tell_others({key: entries[key] for key in missed}, places, copies)
+        return set().union(*later_keys_by_node.values())
 
     async def _tell_others(
-        self, entries: Mapping[str, Entry], places: Mapping[str, list[str]], took: Counter[str]
+        self, entries: Mapping[str, Entry], places: Mapping[str, list[str]], copies: Counter[str]
     ) -> None:
         """Store entries that a replica has missed on spare nodes, until each key has enough copies.
 
         The spare nodes are this node, which has recorded the hint, and then the next nodes in the key's ranking.
-        ``places`` has the replicas of each key, and ``took`` counts its copies.
+        ``places`` has the replicas of each key, and ``copies`` counts its copies so far.
         """
         local_id = self._peers.node.id
         for turn in range(1 + self._peers.replicas):
@@ -307,10 +315,10 @@ class Writer:
             for key, entry in entries.items():
                 spare = [] if local_id in places[key] else [local_id]
                 spare += [node_id for node_id in self._peers.ranked(key)[self._peers.replicas :] if node_id != local_id]
-                if turn < len(spare) and (took[key] < self._peers.replicas or spare[turn] == local_id):
+                if turn < len(spare) and (copies[key] < self._peers.replicas or spare[turn] == local_id):
                     work.setdefault(spare[turn], {})[key] = entry
             kept, _ = await self._peers.ask(work, keep_all)
-            took.update(key for node_id in kept for key in work[node_id])
+            copies.update(key for node_id in kept for key in work[node_id])
 
 
 def _conclude(numbers: Iterable[int], outcome: Outcome, results: list[Result]) -> None:
@@ -319,7 +327,7 @@ def _conclude(numbers: Iterable[int], outcome: Outcome, results: list[Result]) -
         results[number] = Result(outcome)
 
 
-def _is_blind(change: Change) -> bool:
+def _is_plain_put(change: Change) -> bool:
     """Return whether a change does not depend on the current entry."""
     return isinstance(change, Put) and change.may_repeat
 

@@ -5,34 +5,48 @@ client, the places are the nodes; for a node, they are its worker processes. A b
 always has a free slot, and would get and fail most jobs of a batch. But a healthy place fails a row of bad inputs just
 as quickly, so counting failures is not enough. Only running the same job elsewhere tells the two cases apart.
 
-For example, node b lacks a package. It fails the jobs 1, 2 and 3, which are retried on node a. Until one of them
-succeeds there, they may be bad inputs, and b goes on getting jobs. The first success on a is the *proof* that b is
-broken. Now b *pauses*, and afterwards gets one job as a *trial*. If that fails too, the pause doubles.
+For example, node b lacks a package:
 
-The words of this file:
+1. b fails job 1. That begins a *run*: the failures of a place in a row, since its latest success.
+2. b fails job 2. From the second failure on, ``failed`` prepares a *pause*, a time without new jobs. The pause does not
+   apply yet.
+3. The jobs are retried on node a. They may be bad inputs, so b awaits the outcome, and goes on getting jobs.
+4. Job 1 succeeds on a. That is the *proof* that b is broken.
+5. ``review`` finds b *to blame*: another place does better, and no proof is awaited. Only now does the pause apply.
+6. After the pause, b gets one job as a *trial*. If the trial fails, the pause doubles. If it succeeds, the run is over.
 
-* A place's *run* is its failures in a row, since its latest success.
-* A failing place is *to blame* while another place does better. Only a place that is to blame pauses, so if all places
-  fail alike, all go on getting jobs. If the failed jobs are retried, blame also needs the proof. If they are not
-  retried, no proof can ever come, so none is awaited.
+The rules of this file:
+
+* If all places fail alike, none is to blame, and all go on getting jobs.
+* If failed jobs are not retried, no proof can ever come, so none is awaited. A place that *hangs*, which means that its
+  latest job has timed out, needs no proof either.
 * A running job has *outlasted* the failures once it has run for twice as long as they took. It has then probably got
   past their cause, and counts as a success. So nobody has to wait for the end of a long job to see that a place works.
 * A place is *healthy* if it has never failed, or if a job that counts as a success has begun since its run began.
-  ``check_health()`` recomputes ``is_healthy`` by this rule, so it follows each change of the run or of the successes.
+  ``is_healthy`` is a stored state, so ``check_health()`` must recompute it after the run or the successes change.
 
 Each place has a ``PlaceRecord`` (``place_record.py``). Its main fields are times, with ``-inf`` for never::
 
     run.since           the start of the first failed job of the run
-    run.resumes_at      the end of the pause; `failed` prepares a pause, which only applies while the place is to blame
+    run.resumes_at      the end of the prepared pause
+    run.tried_at        the end of the latest failed job, not counting retries that seem to be bad inputs
     succeeded           the start of the latest successful job
     outlasting          the start of the latest running job that has outlasted the failures, by more than `_JITTER`
     barely_outlasting   the same without that margin; it is known sooner, but does not make the place healthy
     worked              the later of `succeeded` and `outlasting`
     proven_at           when the latest proof against the place has come
 
-Two flags concern the proof. ``is_proven_broken`` says that a proof has come since the run began. ``run.lacks_proof``
-says that the pause waits for a proof. Both are true if one job has brought a proof, but a later job has turned out to
-be a bad input: the place then needs a new proof. ``retry_choice.py`` chooses places for retries.
+The two flags for the proof are not opposites. ``run.lacks_proof`` says that a proof is awaited, which holds back the
+pause. ``is_proven_broken`` says that any proof has come since the run began::
+
+    what happens to a job of the run    noted by        run.lacks_proof                 is_proven_broken
+    it begins the run                   `failed`        False                           False
+    it is retried                       `repeats`       True, unless proven broken      unchanged
+    it succeeds elsewhere               `succeeded`     False                           True
+    it fails elsewhere too              `failed`        True, even if proven broken     unchanged
+
+Retries avoid every failing place, even one that does not pause. The place may get repaired, so after a *rest*, a while
+without failures since ``run.tried_at``, one retry goes there as a test. ``retry_choice.py`` makes these choices.
 """
 
 from __future__ import annotations
@@ -87,10 +101,13 @@ class Places(Generic[K]):
     def __init__(self, *, share_one_machine: bool = False) -> None:
         self._share_one_machine = share_one_machine
         self._places: BoundedDict[K, PlaceRecord] = BoundedDict(_MAX_PLACES)
-        self._fails_after = 0.0
+        self._last_failure_took = 0.0
         """The seconds that the latest failure in any place took."""
         self.failing: dict[K, PlaceRecord] = {}
-        """The places that have failed recently. Without any, no review is needed."""
+        """The places that have failed recently. Without any, no review is needed.
+
+        A place stays here while it is healthy only because of a running job, since that job may yet fail.
+        """
         self.paused: dict[K, int] = {}
         """The places that were paused or on trial at the last review, and how many new jobs each may get: 0 or 1."""
         self._durations = Durations(_STEADY_WEIGHT)
@@ -150,29 +167,27 @@ class Places(Generic[K]):
         run.length += 1
         run.quickest = min(run.quickest, took)
 
-        # Retries avoid a failing place, but it may get repaired. So once it has had no failure for a while, counted
-        # from `tried_at`, one retry goes there as a test. A bad input says little about the place, so it does not
-        # restart that wait. A retry seems to be a bad input if it got much further than the other failures here, or
-        # if it has already failed in two other places.
+        # Restart the place's rest, unless this is a retry of a bad input, which says little about the place. Its signs
+        # are that it got much further than the other failures here, or has already failed in two other places.
         got_further = bool(earlier) and took > max(2 * run.quickest + _JITTER, (self.job_seconds or 0.0) / 2)
         seems_bad_input = got_further or len({failure.place for failure in failed_elsewhere}) > 1
         if run.length == 1 or not seems_bad_input:
             run.tried_at = now
 
-        # Prepare the pause, with exponential backoff. It only takes effect if ``review`` finds the place to blame.
-        # `tolerated_length` is normally 1, so a single failure costs no pause. Only a job that began after the last
-        # pause doubles the pause, so jobs that were sent together count once. The exception is a pause below `_JITTER`,
-        # which is too short to take effect, and doubles with every failure.
-        if run.length > run.tolerated_length and (begun >= run.resumes_at or run.pause < _JITTER):
+        # Prepare the pause, with exponential backoff. Jobs that were sent together must double it only once, so only a
+        # job that began after the last pause counts. A pause that is too short to apply doubles with every failure.
+        is_beyond_tolerance = run.length > run.tolerated_length  # Normally, only the first failure is tolerated.
+        if is_beyond_tolerance and (begun >= run.resumes_at or run.pause < _JITTER):
             first = max(took, _PAUSE_PER_JOB * min(self.job_seconds or 1.0, 1.0))
             run.pause = min(2 * run.pause if run.pause else first, MAX_PAUSE)
             run.resumes_at = now + run.pause
         run.hangs = hangs
         run.fails_after = took
-        self._fails_after = took
+        self._last_failure_took = took
         self.failing[key] = place
         if earlier:
-            self.repeats(Failure(key, begun))  # This job is of the kind that is retried, so a proof can be had.
+            # This attempt was itself a retry, so jobs of its kind are retried, and a proof can come.
+            self.repeats(Failure(key, begun))
         return run.length
 
     def repeats(self, failure: Failure[K]) -> None:
@@ -205,20 +220,21 @@ class Places(Generic[K]):
             running: the place and the start of each running job.
             now: the time.
         """
-        with_job, due = self._note_running_jobs(keys, running, now)
+        # `under_test` has the places with a running job that began during their run. That job will show if they work.
+        under_test, due = self._note_running_jobs(keys, running, now)
 
         # Forget the runs that have ended, and find the next time at which a pause ends or is forgotten.
         for key, place in list(self.failing.items()):
             run = place.run
-            if place.is_healthy and run.length > 1:
-                # The place has recovered, so the paused places get a trial. That must happen only once, although the
-                # place may stay in `failing`. With a length of 1, the next review skips this branch.
+            has_just_recovered = place.is_healthy and run.length > 1
+            if has_just_recovered:
                 self._end_pauses_after_recovery(run.length, now)
+                # The place may stay in `failing`. Shorten its run, so that the next review sees no second recovery.
                 run.length = 1
                 run.length_at_extra_trials = 0
-            # A place that is healthy only because of a running job stays in `failing`, since that job may yet fail.
-            forget_at = inf if key in with_job else place.ended_at + _FORGET_AFTER
-            if place.succeeded >= run.since or now >= forget_at:
+            forget_at = inf if key in under_test else place.ended_at + _FORGET_AFTER
+            has_succeeded = place.succeeded >= run.since  # Unlike for `is_healthy`, only a finished job counts.
+            if has_succeeded or now >= forget_at:
                 del self.failing[key]
                 run.cancel_pause()
                 place.apply(Finding.NOT_TO_BLAME)
@@ -227,23 +243,23 @@ class Places(Generic[K]):
 
         # Decide which of the remaining places pause. `apply` gives a finding to the place's state machine. A place that
         # is to blame ends up as PAUSED while its pause runs, and as ON_TRIAL afterwards.
-        blamed = self._to_blame(keys, now)
+        blamed = self._assign_blame(keys, now)
         self.paused = {}
         for key, place in self.failing.items():
             place.apply(Finding.TO_BLAME if key in blamed else Finding.NOT_TO_BLAME)
             place.apply(Finding.PAUSE_IS_OVER if now >= place.run.resumes_at else Finding.PAUSE_RUNS)
             if place.state in (State.PAUSED, State.ON_TRIAL):
-                needs_trial = place.state is State.ON_TRIAL and key not in with_job  # A running job is the trial.
+                needs_trial = place.state is State.ON_TRIAL and key not in under_test
                 self.paused[key] = 1 if needs_trial else 0
-        return min(due, self._presume_broken(keys, now))
+        next_rested_at = self._presume_broken(keys, now)
+        return min(due, next_rested_at)
 
     def _presume_broken(self, keys: Collection[K], now: float) -> float:
         """Treat nodes with many quick failures as proven broken, if a long job may be delaying the real proof.
 
-        The problem: node b has failed many jobs, and their retries wait for node a, which is busy with one long job. If
-        b is repaired meanwhile, nobody finds out. A retry only returns to b once b is proven broken and has *rested*
-        (has had no failure for a while), and the proof cannot come before a has a free slot. So this method presumes
-        the proof.
+        For example, node b has failed many jobs. Their retries wait for node a, which is busy with one long job, so no
+        proof can come. A retry only returns to b once b has rested and is proven broken. If b is repaired meanwhile,
+        nobody would find out. So this method presumes the proof as soon as b has rested.
 
         Returns:
             When the next such node will have rested, so that another review is due.
@@ -256,8 +272,8 @@ class Places(Generic[K]):
             run = place.run
             fails_quickly = 2 * run.fails_after < (usual or inf)
             is_likely_broken = run.lacks_proof and run.length > 2 * FEW_FAILURES and fails_quickly
-            # A place is spared the presumption if several of its failures have turned out to be bad inputs.
-            if not is_likely_broken or place.is_proven_broken or place.bad_inputs >= BAD_INPUTS_FOR_TRUST:
+            is_excused = place.bad_inputs >= BAD_INPUTS_FOR_TRUST  # Several of its failures were bad inputs.
+            if not is_likely_broken or place.is_proven_broken or is_excused:
                 continue
             rested_at = place.rested_at(usual or 0.0)
             if now < rested_at:
@@ -280,16 +296,16 @@ class Places(Generic[K]):
             The places that run a job which began during their current run of failures, and the next time at which a
             job will have outlasted the failures.
         """
-        with_job = set[K]()
+        under_test = set[K]()
         due = inf
         # Both times are computed anew from the jobs that run now, so a job that has ended no longer counts.
-        changed = {key: self._place(key) for key in keys}
-        for place in changed.values():
+        affected = {key: self._place(key) for key in keys}
+        for place in affected.values():
             place.outlasting = place.barely_outlasting = -inf
         for key, begun in running:
-            place = changed[key] = self._place(key)
+            place = affected[key] = self._place(key)
             # A job is measured against the failures of its own place, or else against the latest failure anywhere.
-            fails_after = place.run.fails_after if key in self.failing else self._fails_after
+            fails_after = place.run.fails_after if key in self.failing else self._last_failure_took
             outlasts_at = begun + 2 * fails_after
             if now >= outlasts_at:
                 place.barely_outlasting = max(place.barely_outlasting, begun)
@@ -298,10 +314,10 @@ class Places(Generic[K]):
             else:
                 due = min(due, outlasts_at + _JITTER)
             if begun >= place.run.since:
-                with_job.add(key)
-        for place in changed.values():
+                under_test.add(key)
+        for place in affected.values():
             place.check_health()
-        return with_job, due
+        return under_test, due
 
     def _end_pauses_after_recovery(self, length: int, now: float) -> None:
         """Give the paused places a trial now, because one place has recovered by itself from ``length`` failures.
@@ -331,26 +347,29 @@ class Places(Generic[K]):
                 place.run.pause /= 2  # If the extra trial fails, the pause doubles back to its present length.
                 place.run.resumes_at = now
 
-    def _to_blame(self, keys: Collection[K], now: float) -> set[K]:
-        """Return the places that are to blame, and so pause. A place that is no worse than the rest loses its pause."""
-        # Find out how well the best places do: when any place has last worked, whether the jobs time out everywhere,
-        # and the fewest failures of a place that has no pause. `may_have_worked_at` is the later of `worked` and
-        # `barely_outlasting`. For a healthy place it is infinite, so a healthy place outdoes every failing place.
-        places = [self._place(key) for key in keys]
-        last_worked_at = max([place.may_have_worked_at for place in places], default=-inf)
-        all_hang = all(place.hangs for place in places)
-        shortest_run = min([place.run.length for place in places if not (place.run.pause or place.hangs)], default=inf)
+    def _assign_blame(self, keys: Collection[K], now: float) -> set[K]:
+        """Compare each failing place with the usable places, ``keys``, and return the places that are to blame.
 
-        # Compare each failing place with them.
+        A place that is no worse than the others is *among the best*. This method cancels its pause, and may grant
+        extra trials because of its failures. Any other place is to blame if it has a pause and awaits no proof.
+        """
+        usable = [self._place(key) for key in keys]
+        # `may_have_worked_at` is the later of `worked` and `barely_outlasting`, and infinite for a healthy place. So a
+        # healthy place outdoes every failing place.
+        last_worked_at = max([place.may_have_worked_at for place in usable], default=-inf)
+        all_hang = all(place.hangs for place in usable)
+        # The fewest failures among the places that neither have a pause nor hang.
+        shortest_run = min([place.run.length for place in usable if not (place.run.pause or place.hangs)], default=inf)
+
         blamed = []
         for key, place in self.failing.items():
             run = place.run
-            # A place whose jobs time out is worse than any place whose jobs do not. Otherwise a place is worse if
-            # another place has worked since its failures began, or has failed far fewer jobs.
+            # A place is outdone if another place has worked since its failures began, or has failed far fewer jobs.
             is_outdone = last_worked_at >= run.since or run.length > _FAR_LONGER * shortest_run
+            # A place that hangs is judged differently: it is worse than any place that does not hang.
             is_worse = not all_hang if place.hangs else is_outdone
-            # Only a usable place can be among the best. The only usable place always is.
-            is_among_best = key in keys and not (is_worse and len(places) > 1)
+            has_better_rival = is_worse and len(usable) > 1
+            is_among_best = key in keys and not has_better_rival
             if is_among_best:
                 run.cancel_pause()
                 self._grant_extra_trials(run, now)
@@ -359,17 +378,19 @@ class Places(Generic[K]):
                 blamed.append(key)
 
         if keys and set(blamed).issuperset(keys):
-            # Pausing every place would achieve nothing, because jobs would then go to all of them again. So spare the
-            # place that has set `last_worked_at` with a running job. That job has barely outlasted the failures, which
-            # is enough to outdo the other places, but not yet to make its own place healthy.
+            # Every usable place is blamed. That happens if a running job has barely outlasted the failures: the job
+            # sets `last_worked_at`, but does not yet make its own place healthy. Pausing all places would achieve
+            # nothing, because jobs would then go to all of them again. So spare the place of that job.
             blamed = [key for key in blamed if self.failing[key].barely_outlasting < last_worked_at]
         if not self._share_one_machine:
             return set(blamed)
 
         # The processes of a pool share a machine and its code. So without proof, at most half of them pause: the
         # processes whose last success is longest ago.
-        worst = sorted([key for key in blamed if key in keys], key=lambda key: self.failing[key].worked)
-        return {key for rank, key in enumerate(worst) if rank < len(keys) // 2 or self.failing[key].is_proven_broken}
+        worst_first = sorted([key for key in blamed if key in keys], key=lambda key: self.failing[key].worked)
+        return {
+            key for rank, key in enumerate(worst_first) if rank < len(keys) // 2 or self.failing[key].is_proven_broken
+        }
 
     # --- retries
 
@@ -407,7 +428,7 @@ class Places(Generic[K]):
             is_busy=lambda place: is_busy(key_of[place]),
             slots_of=lambda place: slots_of(key_of[place]),
             job_seconds=self.job_seconds,
-            fails_after=self._fails_after,
+            fails_after=self._last_failure_took,
         )
         return [key_of[place] for place in choice.among(list(key_of))]
 
@@ -420,6 +441,7 @@ class Places(Generic[K]):
         quick = (self.job_seconds or 0.0) / 2
         if any(place.is_healthy or place.run.length < 2 or place.run.fails_after >= quick for place in places):
             return None
+        # No place is healthy, so a job that has outlasted the failures must have begun before them.
         has_earlier_job = any(place.outlasting > -inf for place in places)
         return max([place.run.since for place in places]) if has_earlier_job else None
 

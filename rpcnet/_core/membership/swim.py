@@ -28,6 +28,17 @@ The rules of this file:
 * A datagram has a *head*, such as a ping or its answer, an *ack*. A helper that gets no answer sends a *nack*. *Short*
   pings and acks are for nodes that already list each other correctly (``probe_responder.py``).
 * Every method returns the effects to perform, in order, or raises without changing anything.
+
+This node itself can be *gone* in two ways, and then publishes no more news and accuses nobody:
+
+* It has *left*. It still answers pings, and gossips so that its departure spreads.
+* It has *lost its name* to another node of the same name (``own_record.py``). It then sends nothing at all.
+
+An ack repeats the sequence number of its ping, and the range of that number tells why this node has sent the ping::
+
+    below FIRST_RELAY_SEQ       its own probe
+    from FIRST_RELAY_SEQ        as a *helper*: another node got no answer, and has asked this node to try (`PingReq`)
+    from FIRST_CHECK_SEQ        a *check*: a record was too old to be accepted from gossip, so its node is asked
 """
 
 from __future__ import annotations
@@ -303,9 +314,9 @@ class SwimMachine:
             # The datagram may come from another cluster, whose member used to have this node's address.
             datagram = without_stray_news(datagram, self.roster)
         effects: list[Effect] = []
-        speaker = self._sender_of(datagram.head) if datagram.updates else None
-        # The age of the first real news is a sample of how long gossip takes. What the sender says about itself has
-        # not travelled by gossip, and is no sample.
+        # Each datagram gives at most one sample of how long gossip takes: the age of its first update that is news.
+        # Updates about the sender or about this node do not count. The sender's own has not travelled by gossip.
+        sender_id = self._sender_of(datagram.head) if datagram.updates else None
         has_sample = False
         for update in datagram.updates:
             if update.record.id == self.local.id and any(accusation.refused for accusation in update.accusations):
@@ -314,7 +325,7 @@ class SwimMachine:
             origin = self._origins(now, update.age)
             caused = self._intake.receive(update.record, origin, update.accusations, encoded=update.encoded)
             was_news = bool(caused)
-            if was_news and not has_sample and update.record.id not in (speaker, self.local.id):
+            if was_news and not has_sample and update.record.id not in (sender_id, self.local.id):
                 has_sample = True
                 effects.append(Emit(NewsAgeMeasured(update.age, at=now, cause=origin.cause)))
             effects += caused
@@ -414,14 +425,12 @@ class SwimMachine:
         relays the answer.
         """
         effects = self._apply_answer(ack, origin)
-        # The sequence number tells why this node has sent the ping. The lowest range is for its own probes, the middle
-        # range for pings as a helper, and the highest range for checks of old records, which `_apply_answer` has
-        # settled. From here on, the answer to a check is treated like the answer to a probe.
-        if FIRST_RELAY_SEQ <= ack.seq < FIRST_CHECK_SEQ:
-            # This node has pinged as a helper of another node.
+        # If the ping was a check, `_apply_answer` has settled it. The rest treats it like this node's own probe.
+        has_pinged_as_helper = FIRST_RELAY_SEQ <= ack.seq < FIRST_CHECK_SEQ
+        if has_pinged_as_helper:
             return effects + self._responder.relay_answer(ack, carried, origin.at)
         if ack.asked is not None:
-            # A different node has answered at the address of the pinged member.
+            # `asked` is only set if the ping was meant for another node, whose address the answering node now has.
             return effects + self._replaced_at(source, ack, origin)
         member = self.roster.get(ack.node)
         if member is not None and member.record.boot_id == ack.status.boot_id:
@@ -436,11 +445,12 @@ class SwimMachine:
             )
             effects.append(Emit(answered))
             effects += self._notify(member, origin.at)
-        # If the answering node has a wrong idea of this node, correct it immediately. ``you`` is how it lists this
-        # node, if not as alive. If that is a suspicion, first raise the incarnation. Then send this node's own record.
-        if ack.you is not None:
-            self._own.refute(ack.you, origin.at)
-        if ack.is_sender_unknown or (ack.you is not None and ack.you != Status.of(self.local)):
+        # If the answering node has a wrong idea of this node, correct it immediately: refute a suspicion, which raises
+        # the incarnation, and then send this node's own record.
+        listed_as = ack.you  # How the answering node lists this node; None if as alive, or not at all.
+        if listed_as is not None:
+            self._own.refute(listed_as, origin.at)
+        if ack.is_sender_unknown or (listed_as is not None and listed_as != Status.of(self.local)):
             effects.append(self._builder.send(source, None, origin.at, first=[Update(self.local)]))
         return effects
 
@@ -709,11 +719,11 @@ class SwimMachine:
 
     def _expire_leases(self, now: float) -> list[Effect]:
         """Ask the detector to probe a few of the members whose lease has expired."""
-        latest = now - self._intake.lease
+        expired_before = now - self._intake.lease
         expired = [
             member
             for member in self.roster.members()
-            if member.heard_at < latest and member.record.state is NodeState.ALIVE
+            if member.heard_at < expired_before and member.record.state is NodeState.ALIVE
         ]
         chosen = self._rng.sample(expired, min(_LEASES_AT_ONCE, len(expired)))
         return [Emit(LeaseExpired(node_id=member.record.id, at=now)) for member in chosen]
