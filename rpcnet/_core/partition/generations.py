@@ -32,8 +32,12 @@ A halted side keeps an old generation while the writable side lets it expire. It
 
 A node that keeps stalling may not notice a cut within the overlap, so it needs evidence instead of time. A generation
 is *confirmed* when a quorum of its processes, or all that still run, have answered since the next generation began.
-Until then, such a node marks the voters of that generation and of all later generations as away, and ``renewal.py``
-does not let the generation expire.
+The newest generation has no successor, so it is never confirmed. A single time, ``confirmed_until``, marks the border::
+
+    generation   began at   confirmed   for a node that keeps stalling
+    first        10         yes         it may expire
+    second       20         no          it must not expire, and its voters are away; `confirmed_until` is 20
+    third        30         no          it must not expire, and its voters are away
 """
 
 from __future__ import annotations
@@ -187,7 +191,7 @@ class Generations:
         nodes: Mapping[str, NodeInfo],
         until: float,
     ) -> float:
-        """Return the start of the newest generation whose predecessors are all confirmed.
+        """Return when the oldest unconfirmed generation began, or ``until`` if no further generation is confirmed.
 
         Args:
             strategy: decides what a quorum is.
@@ -236,13 +240,13 @@ class Generations:
         return self._unconfirmed.of([generation for generation in self.live if generation.since >= time])
 
     def reunited(self, nodes: Collection[str], until: float = math.inf) -> Generations:
-        """Return the generations after the node has found that no voter continued without it before ``until``.
+        """Return the generations with the *away* marks cleared, because no voter has continued without this node.
 
-        Afterwards, exactly the voters of the generations that began at ``until`` or later are away. By default that is
-        nobody. A node that keeps stalling passes :meth:`confirmed_until` instead.
+        By default, all marks are cleared. A node that keeps stalling is only sure up to :meth:`confirmed_until`, and
+        passes that time as ``until``. Exactly the voters of the generations that began then or later are then away.
 
-        For example, c has died while it was away, and has kept its vote only because of that mark. Now c loses the mark
-        and, since it is not among the known ``nodes``, its vote too.
+        A voter that loses its mark also loses its vote if it is not among the known ``nodes``. Such a voter has left or
+        died while it was away, and has kept its vote only because of the mark.
         """
         away = self._voters_since(until)
         if away is self.away:
