@@ -22,6 +22,14 @@ Terms:
   calls up to a certain tie. So calls without a key may avoid a node while calls with a key still go there.
 * A *tick* is one firing of the timer. Ticks are usually at least ``TICK`` seconds apart.
 
+An attempt is in ``_Method.running`` from :meth:`Watch.begin` until the first of these events:
+
+* It ends. :meth:`Watch.end` gives its outcome to the judges.
+* A tick finds that it is late, or it loses against its *hedge*, the attempt that was started beside it. It may then be
+  counted as slow. When it ends afterwards, its error is not counted again, and its result is noted as a late success.
+
+An attempt is never in ``running`` if its call is for a fixed node, or if outlier detection is off.
+
 The rules of this file:
 
 * A call that never ran says nothing about its node. Neither does a duration during which this process has stalled.
@@ -79,7 +87,7 @@ _MAX_SETS = 32
 """How many tuples of workers are remembered in ``_Method.read``."""
 _MAX_SCANNED = 256
 """How many running attempts of a method are looked at in one step."""
-_OF_A_PLACE = (Internal, Unavailable, DeadlineExceeded, ResourceExhausted, Unauthenticated)
+_JOB_NODE_ERRORS = (Internal, Unavailable, DeadlineExceeded, ResourceExhausted, Unauthenticated)
 """The errors of a job that its node may have caused."""
 _EXPLANATIONS = {
     Reason.ERRORS: "it fails more calls than other nodes",
@@ -200,7 +208,8 @@ class Watch:
         # A call without a key may go anywhere. A call with a key only moves if its node fails other keys too, or if
         # the node's ejection diverts such calls anyway.
         may_move = tie is Tie.NONE or (tie is Tie.KEY and method.outliers.fails_several_keys(node))
-        if not (may_move or self.ejections.excludes(node, method.name, tie)):
+        may_move = may_move or self.ejections.excludes(node, method.name, tie)
+        if not may_move:
             return False  # a node without the key's state might succeed with a wrong result
         alternatives = (worker for worker in self._caller.workers_of(target) if worker.id != node.id)
         if all(self.ejections.get(worker, method.name) for worker in alternatives):
@@ -251,9 +260,9 @@ class Watch:
         ejection = self.ejections.get(node, method.name) or self.ejections.get(node, ALL_METHODS)
         if ejection is None:
             return None
-        # `place.run` is the judge's record of the jobs that have failed in a row on this node.
+        # The table knows the end of a timed ejection. For the pause of a job's node, only the judge of jobs knows it.
         place = None if method.places is None else method.places.judge.failing.get(place_of(node))
-        # The table knows the end of a timed ejection. For the pause of a job's node, only the judge knows it.
+        # `place.run` is the judge's record of the jobs that have failed in a row on this node.
         due = ejection.due if ejection.is_timed or place is None else place.run.resumes_at
         return max(due - self._now(), 0.0)
 
@@ -264,11 +273,12 @@ class Watch:
         reason = Reason.ERRORS if isinstance(error, (Internal, Unavailable)) else Reason.REFUSALS
         if isinstance(error, DeadlineExceeded):
             reason = Reason.TIMEOUTS
-            # The job had a fair chance if it has run for twice as long as an average job.
-            had_time = now - attempt.begun > 2 * (places.judge.job_seconds or 0.0)
+            # A job that has run for twice as long as an average job had a fair chance.
+            was_sent_in_time = now - attempt.begun > 2 * (places.judge.job_seconds or 0.0)
             # A timeout well before the caller's deadline always counts. A timeout at that deadline is not the node's
             # fault if this process has stalled, or if the job was sent too late.
-            if now >= attempt.deadline - _STALL and (self._has_stalled(attempt) or not had_time):
+            is_at_callers_deadline = now >= attempt.deadline - _STALL
+            if is_at_callers_deadline and (self._has_stalled(attempt) or not was_sent_in_time):
                 return
         if self._endpoint.session(node.address, node.name) is not None:  # a lost connection is not counted
             # The judge keeps this function for its later reviews, so the target is stripped of this call's own data.
@@ -313,8 +323,8 @@ class Watch:
             if error is None and attempt.target.node is None:
                 method.outliers.succeeded_late(node, attempt.begun, now)
         elif error is None and attempt.target.hold_verdict is not None:
-            # The result may contain a failure, so its reader decides later, and then calls `_judge_late`.
-            attempt.target.hold_verdict(attempt, self._caller.request_of(attempt), partial(self._judge_late, node))
+            # The result may contain a failure, so its reader decides later, and then calls `_judge_deferred`.
+            attempt.target.hold_verdict(attempt, self._caller.request_of(attempt), partial(self._judge_deferred, node))
         elif error is None:
             method.outliers.succeeded(node, attempt.begun, now)
             if method.places is not None:
@@ -339,8 +349,8 @@ class Watch:
         if self.ejections.has_changed:
             self._tick_if_changed()
 
-    def _judge_late(self, node: NodeInfo, attempt: Attempt[NodeInfo], error: StatusError | None) -> None:
-        """Judge an attempt whose verdict was held back, as if it had ended just now. Only the verdict is late here.
+    def _judge_deferred(self, node: NodeInfo, attempt: Attempt[NodeInfo], error: StatusError | None) -> None:
+        """Judge an attempt whose verdict was held back until its result had been read, as if it had ended just now.
 
         The attempt is put back into ``running``, because :meth:`end` would otherwise take it for an attempt that has
         been judged already. ``verdicts.py`` has cleared ``hold_verdict``, so the verdict is not held back again.
@@ -382,7 +392,7 @@ class Watch:
             if isinstance(error, ResourceExhausted) and not error.is_local:
                 self.on_overload(attempt.target)  # The node is full, so the ejected nodes are needed.
         # `wire_fields` is only set for an error that the method declares, which is an ordinary outcome.
-        elif isinstance(error, _OF_A_PLACE) and error.wire_fields is None and self._caller.is_job(attempt.target):
+        elif isinstance(error, _JOB_NODE_ERRORS) and error.wire_fields is None and self._caller.is_job(attempt.target):
             self._judge_job(method, attempt, node, error)
         elif isinstance(error, (Internal, Unavailable)):
             self._accuse(method, attempt, node, Reason.ERRORS)
@@ -440,28 +450,28 @@ class Watch:
         if now >= self._due + _STALL:
             self._resumed_at = now
 
-        # Find silent nodes and late attempts. `pause` becomes the number of seconds until the next tick is needed.
+        # Find silent nodes and late attempts.
         silent = self._silence.tick(now)
-        pause = self._silence.next_tick(now)
+        next_tick_in = self._silence.next_tick(now)
         for method in [method for method in self._methods.values() if method.running]:
             if silent:
-                self._leave_silent(method, silent)
-            pause = min(pause, self._find_late(method, now))
+                self._escape_silent_nodes(method, silent)
+            next_tick_in = min(next_tick_in, self._judge_late_attempts(method, now))
 
         # Give trials to the nodes whose pause is over.
         if ejections.due() <= now:
             ejections.on_time(now)
         for method in self._methods.values():
             if method.places:
-                pause = min(pause, method.places.review(now) - now)
+                next_tick_in = min(next_tick_in, method.places.review(now) - now)
 
-        self._tick_at(max(min(now + pause, ejections.due()), now + TICK))
+        self._tick_at(max(min(now + next_tick_in, ejections.due()), now + TICK))
         self._log(now)
         if ejections.has_changed:
             ejections.has_changed = False
             self._on_change()
 
-    def _leave_silent(self, method: _Method, silent: set[str]) -> None:
+    def _escape_silent_nodes(self, method: _Method, silent: set[str]) -> None:
         """Act for the attempts on the silent nodes with these ids: give up their dials, or report them as overdue."""
         # Unless nine of ten calls end within a second, the method's calls are treated like jobs, and are not overdue.
         is_short = method.outliers.is_short()
@@ -473,23 +483,23 @@ class Watch:
             elif is_short and not self._is_job(attempt, node):
                 self._caller.on_overdue(attempt)
 
-    def _find_late(self, method: _Method, now: float) -> float:
+    def _judge_late_attempts(self, method: _Method, now: float) -> float:
         """Judge the attempts that are late, and return the seconds until another attempt may be late."""
         first = next(iter(method.running))
         if first.target.shape is not Shape.UNARY or first.target.keys.are_used:
             return inf  # Streams and calls with a key are never late.
         if now - first.begun < TICK:
             return TICK  # Even the oldest attempt has only just begun.
-        oldest, on_peers = self._oldest(method, now)  # `on_peers` is the age of the oldest attempt on another node
-        pause = inf
+        oldest, age_elsewhere = self._oldest(method, now)
+        next_tick_in = inf
         for node, attempts in oldest:
             session = self._endpoint.session(node.address, node.name)
             if session is None or self._is_job(attempts[0], node):
                 continue
             # `limit` is the age from which an attempt is late; infinity if the judge cannot tell for this node.
-            limit = method.outliers.late_after(node, now, on_peers) + session.link.statistics().rtt
+            limit = method.outliers.late_after(node, now, age_elsewhere) + session.link.statistics().rtt
             if limit != inf:
-                pause = TICK
+                next_tick_in = TICK
             # The time before the end of a stall of this process does not count.
             late = [attempt for attempt in attempts if now - max(attempt.begun, self._resumed_at) > limit]
             if late:  # they count once, because one hiccup delays them all
@@ -497,14 +507,17 @@ class Watch:
             for attempt in late:
                 del method.running[attempt]
                 self._caller.on_overdue(attempt)
-        return pause
+        return next_tick_in
 
     def _oldest(self, method: _Method, now: float) -> tuple[list[tuple[NodeInfo, list[Attempt[NodeInfo]]]], float]:
-        """Return the attempts that may be late, grouped by node, and the age of the oldest attempt on any other node.
+        """Return the attempts that may be late, grouped by node, and the age of the attempt that ends the scan.
 
         A node is only slow if it is slower than all others. Apart from ejected nodes, that can only be true of the node
-        with the oldest attempt. So the scan ends at the first attempt on a second node that is not ejected. The age is
-        0 if there is no such attempt.
+        with the oldest attempt. So the scan ends at the first attempt on a second node that is not ejected.
+
+        For example, the running attempts are on the nodes ``a a e b a``, oldest first, and only e is ejected. The
+        result has the first two attempts on a, the attempt on e, and the age of the attempt on b.
+        If no attempt ends the scan, the age is 0.
         """
         by_node: dict[str, tuple[NodeInfo, list[Attempt[NodeInfo]]]] = {}
         has_oldest = False  # Whether the scan has met the first node that is not ejected.
@@ -520,10 +533,10 @@ class Watch:
     def _log(self, now: float) -> None:
         """Log each ejected node now and then, and tell the node, so that its own statistics show the fault."""
         current = self.ejections.current
-        # Forget the ejections that are over, except those that were logged lately, which must not be logged again if
-        # they come back. The time tells them apart: logging sets it `_LOG_INTERVAL` ahead, whereas the time of an
-        # ejection that was never logged is at most `_BRIEF` ahead.
-        self._log_at = {key: at for key, at in self._log_at.items() if key in current or at > now + _BRIEF}
+        # Forget the ejections that are over. Keep those that were logged lately, so that they are not logged again if
+        # they come back. Only logging moves an entry beyond the latest time that a first warning can have.
+        latest_first_log = now + _BRIEF
+        self._log_at = {key: at for key, at in self._log_at.items() if key in current or at > latest_first_log}
         for key, ejection in current.items():
             # An ejection without a fixed end is that of a silent node, or the pause of a node that fails jobs.
             may_be_brief = ejection.reason is Reason.SLOW or not ejection.is_timed

@@ -42,21 +42,26 @@ log = logging.getLogger("rpcnet.node")
 class ServiceLifetimes:
     """Enters and leaves service objects.
 
-    Two tasks take part. The node's task runs :meth:`entered`, and starts a second task, :meth:`_hold_open`. They signal
-    each other with three events::
+    The services and their helpers form one list of async context managers, the *managers*; see :meth:`_list_managers`.
 
-        _hold_open   enters the managers, and sets `_settled`
-        entered      runs the block, and sets `_leaving`; it also does so if the start is cancelled or fails
-        _hold_open   leaves the managers, and sets `_left`, for which `entered` waits
+    Two tasks take part. The *owner* is the task that uses :meth:`entered`. It starts the *holder*, which runs
+    :meth:`_hold_open`, and is the only task that enters and leaves managers. An ordinary run has three phases::
 
-    The *managers* are these async context managers, in the order of entering. Each group may be absent:
+        phase         the owner           the holder             the phase ends when
+        1. entering   runs `meanwhile`    enters the managers    the holder sets `_settled`
+        2. serving    runs its block      waits                  the owner sets `_leaving`
+        3. leaving    waits               leaves the managers    the holder sets `_left`
 
-    1. The asyncio loop, which must run before any service is entered.
-    2. The managers in ``around``.
-    3. ``loaded.running()``, which keeps the cached values of ``@loaded`` methods, and then :meth:`_reporting`. So the
-       services can use these values while they are entered and left.
-    4. The services.
-    5. ``loaded.closing_unused()``. It is left first, and closes the values that are not in use.
+    Three things can disturb that order:
+
+    * The holder meets an error in phase 1. It leaves the managers that it has entered. The owner skips its block, and
+      raises the error, which it finds in ``_start_failure``.
+    * The owner is cancelled in phase 1. It sets ``_leaving`` early, and cancels ``_entering``. The holder enters no
+      further manager, and leaves the managers that it has entered.
+    * The holder meets an error in phase 2 or 3. It leaves the managers without waiting for ``_leaving``, and passes the
+      error to ``on_crash``. The owner does not raise this error.
+
+    In every case, the holder sets ``_settled`` before it leaves the managers, and ``_left`` afterwards.
 
     Args:
         services: the service objects; those that are not context managers are ignored.
@@ -67,30 +72,46 @@ class ServiceLifetimes:
     def __init__(
         self, services: Sequence[object], table: HandlerTable, around: Sequence[AbstractAsyncContextManager[Any]] = ()
     ) -> None:
-        self._managers = [lifetime for service in services if (lifetime := _lifetime(service, table)) is not None]
-        """The managers, in the order in which they are entered; see the list above."""
-        if table.loaded:
-            loaded = table.loaded
-            self._managers = [loaded.running(), self._reporting(), *self._managers, loaded.closing_unused()]
-        self._managers = [*around, *self._managers]
-        if table.asyncio is not None:
-            self._managers.insert(0, table.asyncio.open())
+        self._managers = self._list_managers(services, table, around)
         self._loop = table.asyncio
-        self._on_crash: Callable[[Exception], None] | None = None
-        """Set while all managers are entered, until a failure has been reported."""
-        self._entering: trio.CancelScope | None = None
-        """Surrounds the manager that is being entered."""
+        self._holder: trio.lowlevel.Task | None = None
+
+        # The ends of the three phases.
         self._settled = trio.Event()
         """Set when entering has ended, with or without success."""
-        self._are_entered = False
-        """Whether all managers have been entered successfully."""
-        self._start_failure: Exception | None = None
-        """The error that ended the entering. :meth:`entered` raises it."""
         self._leaving = trio.Event()
-        """Tells the task of :meth:`_hold_open` to leave the managers."""
+        """Tells the holder to leave the managers."""
         self._left = trio.Event()
-        """Set when that task has left them all."""
-        self._task: trio.lowlevel.Task | None = None
+        """Set when the holder has left all managers."""
+
+        # The progress and the result of entering.
+        self._entering: trio.CancelScope | None = None
+        """Surrounds the manager that is being entered; None outside of phase 1."""
+        self._has_entered_all = False
+        """Whether entering has succeeded. It stays true after the managers have been left."""
+        self._start_failure: Exception | None = None
+        """The error that the owner raises because entering has not succeeded."""
+        self._on_crash: Callable[[Exception], None] | None = None
+        """Set when entering has succeeded. :meth:`_report` clears it, so that it is called at most once."""
+
+    def _list_managers(
+        self, services: Sequence[object], table: HandlerTable, around: Sequence[AbstractAsyncContextManager[Any]]
+    ) -> list[AbstractAsyncContextManager[Any]]:
+        """Return the managers in the order of entering. The list is built from the services outwards."""
+        managers = [lifetime for service in services if (lifetime := _lifetime(service, table)) is not None]
+        if table.loaded:  # The services have `@loaded` methods, whose values are cached.
+            loaded = table.loaded
+            managers = [
+                loaded.running(),  # Keeps the values, so that services can use them while they are entered and left.
+                self._reporting(),
+                *managers,
+                loaded.closing_unused(),  # Is left before the services, and closes the values that are not in use.
+            ]
+        managers = [*around, *managers]
+        if table.asyncio is not None:
+            # The asyncio loop must be running before any service is entered.
+            managers.insert(0, table.asyncio.open())
+        return managers
 
     @asynccontextmanager
     async def entered(
@@ -113,55 +134,59 @@ class ServiceLifetimes:
         if not self._managers:
             yield
             return
-        outcome: BaseException | None = None
+        owner_error: BaseException | None = None  # Comes from the block, or from the wait before it.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._hold_open, on_crash, exit_timeout)
-            # Wait until that task has entered the services, and then run the block.
             try:
+                # Phase 1: wait while the holder enters the managers.
                 async with trio.open_nursery() as beside:
                     beside.start_soon(meanwhile)
                     await self._settled.wait()
                     beside.cancel_scope.cancel()
-                if self._are_entered:
+                # Phase 2: run the block.
+                if self._has_entered_all:
                     yield
             except BaseException as error:  # noqa: BLE001 - raised again below, ungrouped, once all have been left
-                outcome = error
+                owner_error = error
 
-            # The block has ended, or the start has failed. Let the other task leave, and wait even if cancelled.
+            # Phase 3: tell the holder to leave the managers, and wait for that even if this task is cancelled.
             self._leaving.set()
-            if self._entering is not None:
+            if self._entering is not None:  # The holder is still in phase 1.
                 self._entering.cancel(reason="the start was cancelled")
             with trio.CancelScope(shield=True):
-                await self._settled.wait()
-                await self._wait_exited(exit_timeout())
-            # Without this shield, leaving the nursery could raise `Cancelled` in place of the outcome.
+                await self._settled.wait()  # The timeout for leaving only begins when entering has ended.
+                await self._wait_until_left(exit_timeout())
+            # Without this shield, the end of the nursery could raise `Cancelled` in place of the errors below.
             nursery.cancel_scope.shield = True
-        # If entering has failed, the block has not run. That failure is raised even if the start was cancelled too.
-        if (outcome := self._start_failure or outcome) is not None:
+
+        # If the start has failed and was cancelled too, the failure takes precedence.
+        outcome = self._start_failure or owner_error
+        if outcome is not None:
             raise outcome
 
-    async def _wait_exited(self, exit_timeout: float) -> None:
-        """Wait until all services have been left. After the timeout, force the task that leaves them to end."""
+    async def _wait_until_left(self, exit_timeout: float) -> None:
+        """Wait until the holder has left all managers. After the timeout, force the holder to end."""
         with trio.move_on_after(exit_timeout):
             await self._left.wait()
-        if not self._left.is_set() and self._task is not None:
-            # `end_tasks` takes a function that returns the remaining tasks, each with its name for the log. There is
-            # only one task here, so the `copy` method of a constant dict serves as that function.
-            await end_tasks({self._task: "leaving the service objects"}.copy, self._left)
+        if not self._left.is_set() and self._holder is not None:
+            # `end_tasks` takes a function that returns the remaining tasks, each with its name for the log.
+            remaining = {self._holder: "leaving the service objects"}
+            await end_tasks(remaining.copy, self._left)
 
     @enable_ki_protection
     async def _hold_open(self, on_crash: Callable[[Exception], None], exit_timeout: Callable[[], float]) -> None:
-        """Be the task that enters all managers, keeps them open until ``_leaving`` is set, and leaves them."""
-        self._task = current_task()
+        """Run the holder: enter all managers, keep them open until ``_leaving`` is set, and leave them."""
+        self._holder = current_task()
         note_app_context()  # records the context variables that the application has set, for its handlers
         serving_run.set(current_serving_run())  # The node's blocking client finds this Trio run through the variable.
-        scope = trio.CancelScope(shield=True)  # only its own deadline, which is set for leaving, cancels it
+        # The shield keeps the owner's cancellation away from the services. `_begin_leaving` adds a deadline.
+        holder_scope = trio.CancelScope(shield=True)
         try:
-            with scope:
-                async with AsyncExitStack() as stack:
+            with holder_scope:
+                async with AsyncExitStack() as stack:  # The end of this block leaves the managers.
                     try:
                         if await self._enter_all(stack, exit_timeout):
-                            self._are_entered = True
+                            self._has_entered_all = True
                             self._on_crash = on_crash
                             self._settled.set()
                             await self._leaving.wait()
@@ -169,47 +194,65 @@ class ServiceLifetimes:
                         add_hint(error, "in __aenter__")  # if the service seems to lack `asyncio=True`
                         self._start_failure = error
                         raise
-                    finally:  # this runs just before the stack leaves the managers
-                        self._entering = None
-                        self._settled.set()
-                        if self._loop is not None:
-                            # An exit may cancel handlers in the asyncio loop. From now on, their callers get
-                            # `Unavailable` for that, and can retry on another node.
-                            self._loop.is_ending = True
-                        scope.deadline = trio.current_time() + exit_timeout()
+                    finally:
+                        self._begin_leaving(holder_scope, exit_timeout)
         except Exception as error:  # noqa: BLE001 - reported through the callback
-            if self._are_entered:
+            # Besides the error from above, this catches the errors that appear while the managers are left. If a task
+            # in a service's nursery fails, the nursery cancels the code above, and raises the error when it is left.
+            if self._has_entered_all:
                 self._report(error)
-            elif self._start_failure is None:  # The start was cancelled, and an entered service has then failed.
+            elif self._start_failure is None:  # Entering was cancelled, and a service that was entered has failed.
                 self._start_failure = error
         finally:
             self._left.set()
-        if scope.cancelled_caught and exit_timeout():  # With a timeout of 0, as after a kill, a warning is pointless.
+        # With a timeout of 0, as after a kill, a warning is pointless.
+        if holder_scope.cancelled_caught and exit_timeout():
             log.warning("leaving the service objects took longer than %.1f s, and was cancelled", exit_timeout())
 
     async def _enter_all(self, stack: AsyncExitStack, exit_timeout: Callable[[], float]) -> bool:
-        """Enter each manager in a cancel scope of its own; return False if the start is cancelled between two."""
+        """Enter the managers, and return True; or return False if the start is cancelled between two managers.
+
+        Each manager gets two cancel scopes of its own, which stay open until that manager has been left::
+
+            with self._entering:  # the owner cancels this scope if the start is cancelled
+                with exit_guard:  # usually has no effect
+                    async with manager:
+                        ...  # the later managers, each with its own two scopes
+
+        So a cancelled start does not reach the earlier managers, which are outside of the current ``_entering``.
+        """
         for manager in self._managers:
             if self._leaving.is_set():
                 return False
-            # A cancelled start cancels `_entering`, and so only the manager that is being entered. But `__aenter__` may
-            # return nevertheless, for example if it has passed its last checkpoint. Its `__aexit__` would then run in a
-            # cancelled scope. For that case there is the inner scope, `exiting`, which becomes a shield.
             self._entering = stack.enter_context(trio.CancelScope())
-            exiting = stack.enter_context(trio.CancelScope())
+            exit_guard = stack.enter_context(trio.CancelScope())
             await stack.enter_async_context(manager)
             note_app_context()  # The service may have set further context variables for its handlers.
-            if self._entering.cancel_called:  # The manager was entered after all, so it gets the usual time to exit.
-                exiting.shield = True
-                exiting.deadline = trio.current_time() + exit_timeout()
+            if self._entering.cancel_called:
+                # `__aenter__` has returned in spite of the cancellation, for example because it had passed its last
+                # checkpoint. Shield `__aexit__` from that cancellation, and give it the usual time.
+                exit_guard.shield = True
+                exit_guard.deadline = trio.current_time() + exit_timeout()
         self._entering = None
         return True
 
+    def _begin_leaving(self, holder_scope: trio.CancelScope, exit_timeout: Callable[[], float]) -> None:
+        """Move the holder to phase 3, from either of the earlier phases, and start the timeout for leaving."""
+        self._entering = None
+        self._settled.set()
+        if self._loop is not None:
+            # Leaving may cancel handlers in the asyncio loop. From now on, their callers get `Unavailable` for that,
+            # and can retry on another node.
+            self._loop.is_ending = True
+        holder_scope.deadline = trio.current_time() + exit_timeout()
+
     @asynccontextmanager
     async def _reporting(self) -> AsyncGenerator[None, None]:
-        """Report the failure of a service before the loaded values are closed.
+        """Report the failure of a service early, before ``loaded.running()`` is left.
 
-        Closing a value waits for the handlers that use it, and those only end once the report has crashed the node.
+        :meth:`_hold_open` only reports a failure after all managers have been left, which would be too late here.
+        Leaving ``loaded.running()`` closes the values, and so waits for the handlers that use them. But those handlers
+        only end once the report has crashed the node.
         """
         try:
             yield

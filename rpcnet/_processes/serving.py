@@ -126,18 +126,23 @@ class _SocketPump(Corkable):
     In a node, the pump also holds answers back and flushes them together, with ``Corkable`` and :meth:`finish`. Here
     answers are sent immediately, so neither has an effect.
 
-    If Trio is the guest of another event loop, the *host loop*, on Linux, then callbacks of that loop read the socket.
+    There are two ways to read. If Trio is the guest of another event loop, the *host loop*, on Linux, then callbacks of
+    that loop read the socket, and nothing below applies.
 
-    Otherwise the task of :meth:`run` reads it. Whenever calls have arrived, that task offers the *reading role* to the
-    *leader*, which is the dispatcher's task that starts handlers. A leader that takes the role reads the next calls
-    itself, which saves a task switch, until it releases the role.
+    By default, the task that has the *reading role* reads it. That is either the *pump task*, which runs :meth:`run`,
+    or the *leader*, which is the dispatcher's task that starts handlers. A leader that reads saves a task switch:
+
+    1. The pump task has the role, and reads some frames.
+    2. It offers the role, and calls the dispatcher's ``on_calls``.
+    3. If ``on_calls`` wakes a leader, it calls :meth:`take_reading` for that leader. Otherwise, back to step 1.
+    4. The pump task sleeps, and the leader reads, until the leader calls :meth:`release_reading`. Back to step 1.
     """
 
     def __init__(self, sock: ProcessSocket, take: Callable[[list[Frame]], None]) -> None:
         self._socket = sock
         self._take = take
         self._reader = trio.lowlevel.ParkingLot()
-        """Where the task of :meth:`run` waits while the leader has the reading role."""
+        """Where the pump task waits while the leader has the reading role."""
         self._is_offered = False
         """Whether the leader may take the reading role now. It is only true while ``on_calls`` runs."""
         self._scope = trio.CancelScope()
@@ -165,10 +170,10 @@ class _SocketPump(Corkable):
         with self._scope:
             while True:
                 await self.wait_and_read()
-                # Offer the role while `on_calls` finds a leader, and then try to take the role back.
                 self._is_offered = True
                 on_calls()
-                if not self.take_reading():  # the leader has taken it
+                has_kept_role = self.take_reading()  # This also ends the offer.
+                if not has_kept_role:
                     await self._reader.park()
 
     async def wait_and_read(self) -> None:
@@ -184,7 +189,7 @@ class _SocketPump(Corkable):
         return was_offered
 
     def release_reading(self) -> None:
-        """Hand the reading role back to the task of :meth:`run`."""
+        """Hand the reading role back to the pump task."""
         self._reader.unpark()
 
     def finish(self) -> None:
@@ -260,7 +265,7 @@ class ProcessServer:
             try:
                 nursery.start_soon(self._socket.keep_sending)
                 nursery.start_soon(self._report_counters)
-                nursery.start_soon(self._watch_client)
+                nursery.start_soon(self._report_counters_while_idle)
                 await pump.run(nursery, dispatcher.on_calls)
             finally:
                 with trio.CancelScope(shield=True):
@@ -286,11 +291,11 @@ class ProcessServer:
         details = dict(zip(calls, local.details(calls.values(), stacks=stacks), strict=True))
         return [details.get(call_id) for call_id, _ in asked]
 
-    async def _watch_client(self) -> None:
+    async def _report_counters_while_idle(self) -> None:
         """Report the counters while there are no calls, because background tasks may make calls of their own."""
         while True:
             await trio.sleep(_CLIENT_INTERVAL)
-            if self._idle:  # `_report_counters` is waiting for a call.
+            if self._idle:  # A parking lot is true while a task waits in it.
                 self._send_counters()
 
     async def _report_counters(self) -> None:
@@ -321,8 +326,8 @@ class ProcessServer:
         plain = [running for running in self._table.suspended if running.handler.definition.kind is Kind.THREAD]
         _, with_thread, *_ = self._table.threads.usage()
         without_thread = max(len(plain) - with_thread, 0)
-        # How many calls would not keep a nested call from getting a thread: those that wait for a thread, and the
-        # handlers that are making a call themselves.
+        # A *nested* call is a call that a handler makes. It can get a thread in spite of the `lendable` calls: the
+        # calls that wait for a thread, and the calls whose handlers are making a call themselves.
         lendable = self._table.threads.lendable
         # The order is that of the parameters of `_take_counters` in `process.py`.
         counters: list[object] = [waiting, batches, owners, loaded, self._count_client(), without_thread, lendable]
@@ -330,7 +335,8 @@ class ProcessServer:
         if counters != self._counters or owners or self._queue.waiting:
             self._socket.tell(Message.COUNTERS, counters)
         self._counters = counters
-        if self._table.loaded.on_thrashing is not None:  # `_take_message` sets it if the node can move keys.
+        node_moves_keys = self._table.loaded.on_thrashing is not None  # `_take_message` sets the callback in that case.
+        if node_moves_keys:
             self._socket.tell(Message.ROOM, {cache.name: cache.room_seconds() for cache in self._table.loaded.caches})
 
     def _report_thrashing(self, entry: Entry, interval: float) -> None:

@@ -14,6 +14,9 @@ datagram" or "publish this event". :meth:`MembershipTask._perform` carries them 
     commands of the application ----------+      effects      +--> replies to commands
     the timer ----------------------------+
 
+The partition machine is the exception. It returns only events, and keeps its outgoing messages until
+:meth:`MembershipTask._announce_halt` collects them, which happens after every step, even on a writable node.
+
 Besides SWIM's own messages, a datagram may contain *strings* of bytes that SWIM only carries for others. The first byte
 of a string says what it is: a report of a node's load, a message of the partition machine, or a user event or query.
 
@@ -29,10 +32,9 @@ Which messages it needs depends on the strategy:
 
 The rules of this file:
 
-* The port only queues datagrams while this task is not running, as during a restart. Otherwise, the task that reads the
-  UDP socket calls :meth:`MembershipTask._receive_datagram` directly, which saves an iteration of Trio's scheduler for
-  each datagram. An error in that call is passed to the membership task and raised there, so that the supervisor
-  restarts the membership task.
+* While this task runs, the task that reads the UDP socket calls :meth:`MembershipTask._receive_datagram` directly,
+  which saves an iteration of Trio's scheduler for each datagram. An error in that call is passed to the membership task
+  and raised there, so that the supervisor restarts the membership task. During a restart, the port queues datagrams.
 * The port's other input is queued. The task takes many waiting items in one iteration of the scheduler. If it took only
   one, a busy node would process fewer items than arrive, and would fall further and further behind.
 * Effects are performed immediately and in order. Effects that need a QUIC stream run in background tasks, whose number
@@ -205,6 +207,7 @@ class MembershipTask:
         # `Joiner` asks the port whether any ping has arrived. If none has, this node may advertise a wrong address.
         port.was_pinged = lambda: self._swim.was_pinged
         self._routes = membership_routes(self._swim)
+        """For each class of event that concerns the SWIM machine, the function that passes it to that machine."""
         self._mailbox = bus.mailbox("membership", *self._routes, QueryCancelled, ProbesSlowed, IsolationEnded)
         bus.post(self._swim.queue)  # The queue itself is posted, and not a copy, because readers only need its length.
         # The seeds and the load may have been announced before this task was created.
@@ -212,7 +215,7 @@ class MembershipTask:
             self._swim.seeds_resolved(seeds.addresses)
         if (load := bus.latest(LoadChanged)) is not None:
             self._swim.loads.set_own(load.load, now)
-        self._watch = PartitionWatch(bus=bus, swim=self._swim, config=config, rearm=self._rearm)
+        self._watch = PartitionWatch(bus=bus, swim=self._swim, config=config, rearm=self._after_lease_request)
         self._timer = DeadlineTimer(self._next_timer, bus.membership_time.measured(self._on_timer))
         self._receive_measured = bus.membership_time.measured(self._receive)
         """:meth:`_receive`, wrapped so that its CPU time is counted in the node's statistics."""
@@ -328,8 +331,7 @@ class MembershipTask:
                 return ()
             case SelfIsolated():  # This concerns the partition machine, and also the SWIM machine below.
                 self._bus.publish(*self._watch.take([event], now))
-        # The lookup cannot fail: apart from the classes that have returned above, the mailbox only subscribes to the
-        # keys of `_routes`. Each value is the function that passes such an event to the SWIM machine.
+        # The mailbox only subscribes to the classes that have returned above, and to the keys of `_routes`.
         return self._routes[type(event)](event, now)
 
     # --- commands
@@ -399,7 +401,7 @@ class MembershipTask:
             self._clear_caches_at = now + _CACHE_FOR
             clear_record_caches()
 
-    def _rearm(self) -> None:
+    def _after_lease_request(self) -> None:
         """Send the partition machine's pending messages, and then move the timer to the machines' next deadline.
 
         :class:`PartitionWatch` calls this after each request for the lease. The result of a request changes the machine
@@ -412,6 +414,12 @@ class MembershipTask:
 
     def _perform(self, effects: Sequence[Effect | user.UserEffect], at: float | None = None) -> None:
         """Carry out the effects of the machines, and then bring everything that depends on their state up to date.
+
+        The partition machine gets the contents of a datagram in a fixed order, whatever their order in the datagram:
+
+        1. The events about members.
+        2. The messages about standings, which :meth:`_deliver` has stored in the watch.
+        3. The messages about proofs, which :meth:`_deliver` has stored in ``_proof_messages``.
 
         ``at`` is the current time, if the caller has read the clock already.
         """
@@ -438,7 +446,7 @@ class MembershipTask:
 
         # The snapshots come before the events, so that a reader of an event finds its effect in them.
         self._post_snapshots()
-        # `take` is called even without events, because it also processes the standings that `_deliver` has stored.
+        # `take` performs steps 1 and 2, so it is called even without events. It returns the events about partitions.
         self._bus.publish(*events, *self._watch.take(events, now))
         self._route_proof_messages(now)
         self._announce_halt(now)
@@ -658,7 +666,7 @@ class PartitionWatch:
 
     def __init__(self, *, bus: Bus, swim: SwimMachine, config: NodeConfig, rearm: Callable[[], None]) -> None:
         self._bus = bus
-        self._rearm = rearm
+        self._after_lease_request = rearm
         self._strategy = config.partition.strategy
         self._lease_wanted = trio.Event()
         """Set for as long as the machine needs the lease. :meth:`run` then keeps requesting it."""
@@ -728,7 +736,7 @@ class PartitionWatch:
             # The prover records for how long the lease is valid. It must know that before the machine decides.
             prover.end_request(now, has_lease=has_lease)
             self._bus.publish(*self._post(self.machine.lease(now, has_lease=has_lease), now))
-            self._rearm()
+            self._after_lease_request()
             await trio.sleep_until(began + self._strategy.renew_interval)
 
     async def _acquire(self, strategy: LeaseQuorum) -> bool:
@@ -756,7 +764,8 @@ class PartitionWatch:
         before = self._bus.latest(PartitionSnapshot)
         snapshot = machine.snapshot()
         post_partition(self._bus, snapshot)
-        # Publish `WritableChanged` if the application can see a change of `writable`.
+        # Publish `WritableChanged` if the application can see a change of `writable`. `before` is None for the node's
+        # first snapshot, which is not a change.
         if snapshot.writable and is_joining(self._bus):
             # A node with `LeaseQuorum` has not joined yet. The machine takes the lone node for a quorum, but the
             # application still sees `writable` as False. `NodeAssembly` publishes the event after the join.

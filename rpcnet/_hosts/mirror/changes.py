@@ -22,6 +22,15 @@ script prefers the version with the lowest origin (``decisions.py``). So ``max``
     INHERITED     no task of this run has made the change, so the script does not follow a deletion
     ABANDONED     the change was there when a lost host returned, so the script does not use it
 
+A look sorts each pending name into one of these groups::
+
+    group         attribute     in the report
+    changed       `_versions`   with its new version
+    deleted       `_deleted`    as a deletion
+    unreadable    `_failed`     with its error
+    still open    `_open`       by name only, because it is held back
+    waiting       none          not at all, because it is a newborn or special file that is held back
+
 The rules of this file:
 
 * An early look holds back the files that no result needs yet: a file that is open for writing, and a *newborn* file,
@@ -82,9 +91,10 @@ class Changes:
         self._umask = os.umask(0o077)  # it can only be read by setting it
         os.umask(self._umask)
         self._doubt = leftovers
-        """The worst failure that no report has applied to the pending changes yet.
+        """The origin that the next report gives to every pending change whose own origin is better.
 
-        It begins as the origin of what an earlier run has left. :meth:`report` applies it, and resets it to FINISHED.
+        Until the first report, it is the origin of what an earlier run has left. Each report worsens it by the latest
+        failures of tasks, applies it, and resets it to FINISHED. A report of a failed look leaves it for the next one.
         """
         self._pending: dict[str, Origin] = {}
         """The origin of each change that is not settled, including the changes that are held back or have failed."""
@@ -94,7 +104,7 @@ class Changes:
         """Whether any task may have run since the last report."""
         self._expected: set[str] = set()
         """The names that the script has just sent, which the next look examines even without an event."""
-        # What the last look has found: the changed versions, the deleted names, the errors, and the open files.
+        # What the last look has found; see the table of groups at the top.
         self._versions: dict[str, Version] = {}
         self._deleted: set[str] = set()
         self._failed: dict[str, Failure] = {}
@@ -154,13 +164,14 @@ class Changes:
             births = (path.removeprefix(self._replica.prefix) for path in self._marks.births())
             return _within(names, {name for name in births if name not in self._records})
 
-        # The feed recognizes most newborn files from inotify. For the other new names, ask the *births*: the list in
-        # which the worker processes note each file that a running chunk creates (`births.py`).
+        # The feed recognizes most newborn files from inotify.
         newborn = set(filter(self.feed.is_newborn, stamps))
+        # For the other new names, ask the *births*: the list in which the worker processes note each file that a
+        # running chunk creates (`births.py`). `find_scratch` may call `born` repeatedly, because a temporary file that
+        # each chunk creates again is missing from the list between two chunks.
         others = [name for name in stamps if name not in self._records and name not in newborn]
-        # `find_scratch` returns the names that `born` finds in that list, and the names that have vanished. A temporary
-        # file that each chunk creates again is not listed between two chunks, so `find_scratch` may ask repeatedly.
-        return newborn | _within(others, find_scratch(others, self._replica.prefix, born))
+        listed_or_vanished = find_scratch(others, self._replica.prefix, born)
+        return newborn | _within(others, listed_or_vanished)
 
     def used_by_tasks(self, tree: Tree, names: Collection[str]) -> Used:
         """Answer the script's question which of these names the tasks here use for files that have not come back.
@@ -201,11 +212,12 @@ class Changes:
             if not tree.project.is_repository(name):
                 changed[name] = stamp
                 continue
-            # A change in the project's `.git` is reported as a deletion, so that the host gets the script's version
-            # again. An earlier run may have left commits there, or a lock that would block git, so move those away.
-            # (Until the first report, `_doubt` says whether there are such leftovers.) The index is not worth keeping,
-            # because any `git status` writes it.
-            if self._doubt >= Origin.INHERITED and stamp.is_file and not name.endswith("/index"):
+            # The name is in the project's `.git`. Its change is reported as a deletion, so that the host gets the
+            # script's version again.
+            is_from_earlier_run = self._doubt >= Origin.INHERITED  # See `_doubt`, before the first report.
+            # An earlier run may have left commits, or a lock that would block git, so move its files away. Git's index
+            # is not worth keeping, because any `git status` writes it.
+            if is_from_earlier_run and stamp.is_file and not name.endswith("/index"):
                 with contextlib.suppress(OSError):
                     self._replica.keep(name)  # This moves the file out of the tree, into the directory `kept`.
             if name in self._records:
@@ -332,14 +344,15 @@ class Changes:
         self._have_tasks_run = False
         self._doubt = Origin.FINISHED
 
-        # Build the report. It is partial if tasks run, and some pending names are neither versions nor deletions. The
-        # script then keeps copies of deleted scratch files: one may be a checkpoint whose successor is held back.
+        # Build the report.
         versions = self._versions.copy()
         for name, version in versions.items():
             if origins[name] is not version.origin:
                 versions[name] = version._replace(origin=origins[name])
         deleted = {name: origins[name] for name in self._deleted}
         scratch = list(_within(deleted, discards))
+        # A report is partial if tasks run, and some pending names are held back or have failed. The script then keeps
+        # copies of deleted scratch files, because such a file may be a checkpoint whose successor is held back.
         is_partial = bool(activity.running) and len(origins) > len(versions) + len(deleted)
         return Report(activity, versions, deleted, self._failed, self._open, scratch, is_partial)
 

@@ -42,12 +42,21 @@ class is open is checked after the load. In two rare cases, a hook runs too earl
   a set before that node has its name.
 * A hook calls a function that refers to the class, and that function is itself still being loaded.
 
-Then the check or the hook fails, and two other kinds of attempt follow. The kinds differ in the hooks that an open
-class has:
+Then the check or the hook fails, and up to three more attempts follow:
 
-* ``_Attempt``: the hooks of the previous load, and after ``renew_hooks`` the new hooks. A new class has no real hooks.
-* ``_Draft``: no real hooks, so that none can fail.
-* ``_AfterDraft``: the hooks that the attempt before it has loaded completely.
+3. A *draft* runs no real hook of an open class, so that no hook can fail. Its result is thrown away, but the classes
+   keep the hooks that it has loaded, which are now complete.
+4. The next attempt uses these hooks. An object that still lacks its attributes, such as the node without its name, gets
+   a provisional hash. If the check finds no wrong hash, this attempt is the last.
+5. Otherwise the finished objects of attempt 4 show the real hashes, and the last attempt uses them from the start.
+
+Each kind of attempt is a class, which decides what hooks an open class has::
+
+    attempts   class          after open_class()                        after renew_hooks()
+    1          _Attempt       placeholders at most (the class is new)   the same
+    2          _Attempt       the hooks of the previous load            the new hooks
+    3          _Draft         placeholders at most                      the same
+    4 and 5    _AfterDraft    the hooks of the previous attempt         the same
 """
 
 from __future__ import annotations
@@ -90,14 +99,12 @@ def with_complete_classes(load: Callable[..., _T], *args: object) -> _T:
             if attempt.open_classes:
                 break
             raise
-    # The hooks have run too early. Get complete hooks from a draft, and load with those.
+    # The hooks have run too early. Attempts 3, 4 and 5 of the list at the top follow.
     _Draft(classes).run(load, args)
-    attempt = _AfterDraft(classes, [])
+    provisional = _AfterDraft(classes, [])
     with suppress(_WrongHash):
-        return attempt.run(load, args)
-    # The load has completed, but the check has found a wrong provisional hash. Load once more, with the final hashes
-    # that this attempt has revealed.
-    return _AfterDraft(classes, attempt.real_hashes()).run(load, args)
+        return provisional.run(load, args)
+    return _AfterDraft(classes, provisional.real_hashes()).run(load, args)
 
 
 class _LoadAgain(Exception):
@@ -169,9 +176,9 @@ class _Attempt:
                 self._hashed.append((cls, instance, value))
             return value
 
-        # Nothing removes the wrapper but the pickle, when it sets the class's `__hash__`. If a metaclass has added
-        # `__hash__` in this process alone, the pickle has none, and the wrapper would stay forever. So check in
-        # `open_classes`, which only has the hooks that the pickle is going to set.
+        # The wrapper only disappears when the pickle sets `__hash__`, so wrap only a hook that the pickle is going to
+        # set. `open_classes` lists only such hooks. It lacks a `__hash__` that a metaclass has added in this process
+        # alone, whose wrapper would stay forever.
         is_replaced_later = "__hash__" in self.open_classes.get(cls, ())
         if is_replaced_later and isinstance(own_hash, FunctionType):
             cls.__hash__ = noted_hash
