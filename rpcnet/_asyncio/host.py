@@ -48,7 +48,14 @@ class _HostedTask(Generic[T]):
     """An asyncio task for which the current Trio task waits.
 
     The loop calls :meth:`begin`, which creates the asyncio task. When that task ends, :meth:`_on_done` resumes the Trio
-    task with its outcome. If the Trio task is cancelled meanwhile, Trio calls :meth:`abort`.
+    task with its outcome. The Trio task is in one of three states::
+
+        state        entered by                             `_raise_cancel`    its `custom_sleep_data`
+        waiting      `run_in_host`                          None               not used
+        cancelled    `abort`; the Trio task still waits     set                this object's `AsyncioWait`
+        gone         a node that stops resumes the task     set                cleared by Trio, or of a later wait
+
+    The last state can only follow a cancellation. The asyncio task is then abandoned, or is never created.
     """
 
     def __init__(self, bridge: AsyncioBridge) -> None:
@@ -60,12 +67,7 @@ class _HostedTask(Generic[T]):
 
     @property
     def _is_awaited(self) -> bool:
-        """Whether the Trio task still waits for the asyncio task.
-
-        Before a cancellation, it always does. After a cancellation, a node that stops may resume the Trio task by
-        force, and abandon the asyncio task. That shows in ``custom_sleep_data``: :meth:`abort` has stored an
-        ``AsyncioWait`` with this object's callback there, and Trio clears the attribute when it resumes a task.
-        """
+        """Whether the Trio task still waits for the asyncio task: its state is *waiting* or *cancelled*."""
         return self._raise_cancel is None or getattr(self._sleeper.custom_sleep_data, "on_done", None) == self._on_done
 
     def begin(self, function: Callable[[], Awaitable[T]], context: Context) -> None:
@@ -119,6 +121,16 @@ class CallerIterator(Generic[T]):
         starts the task, or sets `_wanted`     takes one value, puts it into `_answers`, and sets `_answered`
         returns that value                     waits for `_wanted`
 
+    The iteration is in one of four states::
+
+        state        entered by    recognized by                   `__anext__`
+        not begun                  none of the signs below         starts the task
+        running      `_begin`      `_task` is not None             asks the task for a value
+        ended        `_end`        `_ending` is not None           raises `_ending`
+        closed       `aclose`      `_is_closed`                    raises `StopAsyncIteration`
+
+    ``aclose`` works in any state. A closed iteration still has its ``_task`` until that task has closed the iterable.
+
     Args:
         loop: the loop of the iterable.
         values: the iterable.
@@ -144,6 +156,7 @@ class CallerIterator(Generic[T]):
         self._ending: BaseException | None = None
         """The error with which the iteration has ended, which may be ``StopAsyncIteration``."""
         self._ended = trio.Event()
+        """Set when the asyncio task has ended. :meth:`aclose` waits for that."""
 
     def __aiter__(self) -> Self:
         return self

@@ -24,12 +24,22 @@ to the nodes that they would leave out for their health::
                         degraded nodes    incompatible versions    ejected nodes
     `workers_of`        included          included                 included
     `_serving`          included          left out                 included
+    `usable`            left out          left out                 included
     `_matching`         left out          left out                 included
     `_with_degraded`    included          left out                 left out, by `watch.usable`
     `_candidates`       only for keys     left out                 left out, by `watch.usable`
 
-A new call starts from ``_candidates``. ``_select`` leaves out the full, tried and unreachable nodes, and lets the
-strategy choose. ``_place`` then takes a slot on that node, or finds another node, or queues the call.
+``usable`` is unrelated to ``watch.usable``. It differs from ``_matching`` in that it ignores whether a node is ready.
+
+The base classes drive a call, and use the methods of this file in this order:
+
+1. ``_select`` chooses a node. It starts from ``_candidates``, leaves out the nodes that are at the client's
+   ``LoadLimit``, tried or unreachable, and lets the strategy choose. Without a node, ``_wait_for_peer`` waits for one.
+2. If the method is known to have slots, ``_place`` takes a slot on that node, finds another node, or queues the call.
+   A queued call goes on in ``start_granted``.
+3. If a loose call has no slot on its connection yet, ``_take_slot`` takes one just before the call is sent.
+4. After an error, ``_goes_back`` decides whether the call is queued again without counting the attempt. Otherwise
+   ``_prospect`` decides whether a retry can help. ``_start_in_turn`` queues a loose call for its next attempt.
 
 The rules of this file:
 
@@ -405,6 +415,16 @@ class ClusterCaller(HedgingCaller):
         return self._registry.snapshot().get(node_id)
 
     # --- slots
+    #
+    # The methods below read and change two fields of an attempt. `attempt.move` changes the first, `attempt.state`:
+    #
+    #     NEW      The attempt has no slot, and is in no queue.
+    #     BOUND    The attempt is not loose. It waits at its node, so this client does not count it against the slots.
+    #     DONE     The attempt has ended, or has found no room.
+    #     others   The attempt is queued, or has a slot; see `JobState`.
+    #
+    # `attempt.preferred` is the node that the call asks first when it is queued; None if no node is favoured. `_take`
+    # sets it if a node has room but must send an offer first, and `_goes_back` sets it after a node was full.
 
     def is_job(self, target: Target) -> bool:
         return self.waiting.is_job(target)
@@ -422,9 +442,6 @@ class ClusterCaller(HedgingCaller):
         ``SHARED`` means that the method has no ``concurrency``, and uses the node's common threads or handlers.
         This client only queues such a call if it is far from its deadline, because the node is better at shedding
         load. That is why ``is_loose`` needs the time.
-
-        An attempt's ``JobState`` starts as ``NEW``: it has no slot and is in no queue. ``attempt.move`` changes that
-        state. A ``BOUND`` attempt waits at its node, so this client does not count it against the node's slots.
         """
         target = attempt.target
         waiting = self.waiting
@@ -444,18 +461,20 @@ class ClusterCaller(HedgingCaller):
                     return peer
             elif self._has_room(peer, slots):
                 return peer  # its slot is decided when the call is sent
-            # The peer cannot take the call. If `_take` has made the peer `preferred`, the peer has room and the call
-            # only needs an offer from it, so there is no need to look for another node.
+            # The peer cannot take the call now. Look for another node, unless the call only needs the peer's offer.
             if attempt.preferred is None and (other_node := self._other_with_room(attempt, peer)) is not None:
                 return other_node  # `_take_slot` takes the slot there, just before the call is sent
         waiting.add(attempt, attempt.preferred)
         return None
 
     def _take(self, attempt: Attempt[NodeInfo], peer: NodeInfo | None, slots: RemoteSlots) -> bool:
-        """Let a loose attempt take a slot without an offer, and return whether it has got one."""
+        """Let a loose attempt take a slot without an offer, and return whether it has got one.
+
+        If it has not, this sets ``attempt.preferred``: to ``peer`` if the peer has room, and otherwise to None.
+        """
         if slots.take(attempt, is_large=len(attempt.body) > self._lane_limit):
             return True
-        # A large call needs an offer even if the peer has room. That peer is then the first to be asked.
+        # A large call needs an offer even if the peer has room.
         attempt.preferred = peer if slots.has_room else None
         return False
 
@@ -574,10 +593,11 @@ class ClusterCaller(HedgingCaller):
         if isinstance(error, Unavailable):
             return Prospect.JOB
 
-        # The job has run and failed, because of its input or because of its place. By default, it therefore gets one
-        # attempt for each place: with two workers of one process each, it gives up after it has failed on both. A
-        # policy with more attempts than the default insists on using all of them. `outlier_detection=False` is
-        # documented to turn these retries off too.
+        # The job has run and failed, because of its input or because of its place. These rules decide on a retry:
+        # * By default, it gets one attempt for each place. With two workers of one process each, it gives up after it
+        #   has failed on both.
+        # * An *insistent* policy, which has more attempts than the default, uses all of its attempts.
+        # * `outlier_detection=False` is documented to turn these retries off too.
         workers = self.workers_of(target)
         has_untried_place = any(tried.count(node.id) < self._places_on(target, node) for node in workers)
         # Count the job's failures on nodes that are still workers. The first item of a place is the id of its node.
@@ -586,8 +606,8 @@ class ClusterCaller(HedgingCaller):
             # Other jobs have failed on this node and then succeeded elsewhere, so a repeated try here is only a trial
             # of the node, and does not use up an attempt.
             runs -= 1
-        # An attempt is left if `runs` is below the number of all places. Each worker has at least one place, so the sum
-        # over `runs + 1` workers already exceeds `runs`, and further workers need not be looked at.
+        # An attempt is left if `runs` is below the number of all places. The slice only saves work: each worker has at
+        # least one place, so `runs + 1` workers are enough to exceed `runs`.
         has_attempt_left = runs < sum([self._places_on(target, node) for node in workers[: runs + 1]])
         is_useful = is_insistent(self._retry) or (has_untried_place and has_attempt_left)
         return Prospect.JOB if is_useful and self._endpoint.config.outlier_detection else Prospect.NONE

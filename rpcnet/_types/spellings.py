@@ -41,7 +41,17 @@ A ``Difference`` has the two values (``first`` and ``second``), and the caller's
 ``ABSENT`` stands for a value that a result lacks.
 
 A field is *respelled* if it was sent and has an alias, so that its key differs between the runs. An *extra* field is
-one that a model accepts without declaring it. Start reading at :meth:`Spellings.validated`.
+one that a model accepts without declaring it. A *stray* name is the name of a field that is still a key in the run with
+aliases, because it is in a dict that the schema does not know.
+
+Start reading at :meth:`Spellings.validated`, which takes these steps:
+
+1. Make both runs. If they give the same object, return it.
+2. Make both probes (``_probed``). All that is known about one spelling is from now on a ``_Run``.
+3. If the class and its validators only know aliases, return the object from the aliases (``_can_ignore_names``).
+4. If both runs have failed, refuse the data. If one run has failed, refuse the data unless only the spelling is to
+   blame (``_check_failure_of_aliases``, ``_check_failure_of_names``).
+5. Compare the two results, and return the object from the run that is right about every difference (``_chosen``).
 """
 
 from __future__ import annotations
@@ -160,7 +170,14 @@ class _Probe:
 
 
 class _Run(NamedTuple):
-    """A run in one spelling, together with what the probes have shown about that spelling."""
+    """A run in one spelling, together with what the probes have shown about that spelling.
+
+    Each probe lets pydantic read one spelling and watches the other, so a ``_Run`` has a part of each probe::
+
+                   `outcome` is from    `probed` is from           the lookups are from
+        aliases    run with aliases     probe, watching names      probe, watching aliases
+        names      run with names       probe, watching aliases    probe, watching names
+    """
 
     outcome: Any
     """The object or the exception from the run in this spelling."""
@@ -275,8 +292,7 @@ class Spellings:
         # A key is spoiled if validators convert it, and do not look up the result.
         spoiled_names = watches_names.rewritten - watches_names.asked
         spoiled_aliases = watches_aliases.rewritten - watches_aliases.asked
-        # The probe that watches the names lets pydantic read the aliases, and the other way round. So each `_Run` gets
-        # the outcome of one probe, and the lookups of the other.
+        # Each `_Run` gets the outcome of one probe and the lookups of the other, as its table shows.
         aliases = _Run(
             aliased_outcome, watches_names.outcome, watches_aliases.asked | spoiled_names, watches_aliases.repeated
         )
@@ -291,13 +307,14 @@ class Spellings:
         For example, a validator that reads ``data["is_admin"]`` raises ``KeyError`` with aliases. It asks for the name,
         and works in both probes, so none of the following checks refuses the data.
         """
-        # The probe that reads aliases gave the validators both keys. If it has failed too, the value itself is invalid.
+        # In a probe, the validators have both keys. So an error there that is not about keys shows an invalid value.
         # That is only certain if no validator asks for a name; otherwise `_check_failure` decides below.
         has_invalid_value = error_types(aliases.probed) - _KEY_ERRORS
         if has_invalid_value and not names.asked:
             raise aliases.outcome
-        # A missing or unexpected key only comes from the spelling if validators ask for names. With a stray name, the
-        # run with names could have got past a check.
+        # A missing or unexpected key refuses the data in two cases:
+        # * There is a stray name, with which the run with names could have got past a check.
+        # * No validator asks for a name, so the spelling does not explain the error.
         has_wrong_keys = error_types(aliases.outcome) & _KEY_ERRORS
         if has_wrong_keys and (self._strays or not names.asked):
             raise aliases.outcome
@@ -313,9 +330,10 @@ class Spellings:
     def _check_failure_of_names(self, aliases: _Run, names: _Run) -> None:
         """Refuse the data, unless the run with names has failed only because the validators need aliases."""
         # Validators may refuse every key that is not a known alias, for example each key in snake case. The run with
-        # names then fails, although no check of a particular name is involved. To recognize that, add a made-up key to
-        # each dict that has fields, and see whether it causes the same error as the names did in the probe. Unlike
-        # `_MADE_UP`, this key looks like a name.
+        # names then fails, although no check of a particular name is involved. Two inputs reveal such validators,
+        # because both fail with the same error:
+        # * The aliases plus the names. That was the probe whose outcome is `aliases.probed`.
+        # * The aliases plus a made-up key in each dict that has fields. Unlike `_MADE_UP`, this key looks like a name.
         data = self._keys.with_keys(self._aliased, lambda shape, it: it | {"made_up": 0} if shape.fields else it)
         errors = error_types(outcome(self._validate, copied_data(data))) - _KEY_ERRORS
         refuses_unknown_keys = bool(errors & error_types(aliases.probed))
@@ -390,7 +408,15 @@ class Spellings:
         return self._keys.aliased_names.intersection(_keys_in(data))
 
     def _chosen(self, aliases: _Run, names: _Run, *, prefers_names: bool) -> Any:
-        """Return the object from the run that is right about every difference; refuse the data if neither run is."""
+        """Return the object from the run that is right about every difference; refuse the data if neither run is.
+
+        At least one run has succeeded. The successful runs are the candidates, and each difference may rule some out::
+
+            the difference                                          the candidates that remain
+            one run is evidently right                              that run
+            neither is, and a sent value depends on the spelling    none
+            only the run with names has a field with a stray name   the run with aliases
+        """
         candidates = [run for run in (aliases, names) if not _failed(run.outcome)]
         # `result` differs from `outcome` for a failed run: it is then the outcome of the probe. It serves for the
         # comparison, but only a real outcome is ever returned.
@@ -399,7 +425,7 @@ class Spellings:
         # The places that differ even between two runs in one spelling, such as a hash with a random salt.
         unstable = functools.cache(lambda: differing_paths(aliases.result, outcome(self.with_aliases)))
         judge = self._judge(aliases, names)
-        # Each difference may rule out a candidate. Its `first` is from the aliases, and its `second` from the names.
+        # `difference.first` is from the aliases, and `difference.second` is from the names.
         for difference in differences(aliases.result, names.result, judge.sent):
             if difference.is_extra and (_failed(aliases.outcome) or _failed(names.outcome)):
                 continue  # One of the results is from a probe, which does not have the right extra fields.
@@ -496,7 +522,10 @@ class _Judge:
         return None
 
     def _drops_unseen(self, difference: Difference) -> _Run | None:
-        """Return the run that has lost a field although no probe saw validators look it up; None if there is none."""
+        """Return the run whose validators have dropped a field without looking up its key.
+
+        Return None if both results have the field, or if a probe has seen a lookup in either spelling.
+        """
         if difference.first is not ABSENT and difference.second is not ABSENT:
             return None
         dropping, keeping = self._runs if difference.first is ABSENT else reversed(self._runs)

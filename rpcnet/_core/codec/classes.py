@@ -100,7 +100,20 @@ def _with_remedy(field: Field, conversion: Conversion) -> Conversion:
 def _packer(
     cls: type, members: _Members, extra: Conversion | None, model: Model, rebuilder: Rebuilder, *, lists_unset: bool
 ) -> Callable[[Any], dict[str, Any]]:
-    """Return the function that packs an object. It runs for every object, so all decisions are prepared here."""
+    """Return the function that packs an object. It runs for every object, so all decisions are prepared here.
+
+    The kind of class determines how the fields are read, and what else is done::
+
+        kind of class    fields are read from    the round trip is checked    unset fields are listed
+        pydantic model   `content`               yes (`is_validated`)         yes (`knows_unset`)
+        other pydantic   `content`               yes (`is_validated`)         no
+        msgspec          `content`               yes (`is_validated`)         no
+        typed dict       `content`               no                           no
+        any other        the attributes          no                           no
+
+    ``content`` is the dict from ``model.content``. It has the declared fields by name, the dict of the extra fields
+    under ``EXTRA_KEY``, and the names of the unset fields under ``UNSET_KEY``.
+    """
     is_dict = is_typed_dict(cls)
     same = same_classes(cls)  # For the generic pydantic model `Page[int]`, this has `Page`.
     is_validated = model.is_validated  # True for the classes of pydantic and msgspec.
@@ -112,8 +125,8 @@ def _packer(
         if field.argument is not None and not field.delegate
     ]
     derived = [(field.name, conversion.pack) for field, conversion in members if field.argument is None]  # init=False
-    finish = _finisher(members, rebuilder)
-    coerce = rebuilder.coerced if model.knows_unset else None  # `knows_unset` is only true for pydantic's models.
+    finish = _finisher(members, rebuilder)  # Adds the delegated fields, and checks the round trip.
+    coerce = rebuilder.coerced if model.knows_unset else None  # Only pydantic's models can convert a wrong value.
 
     def pack(value: Any) -> dict[str, Any]:
         if is_dict:
@@ -122,7 +135,6 @@ def _packer(
             # Both directions are tried, so that `Page` is accepted for `Page[int]`, and `Page[int]` for `Page`.
             raise Mismatch.of_class(cls, value)
         content: Any = _guarded(cls, model.content, value) if has_content else None
-        # `content` has the declared fields by name. The extra fields are in a dict of their own, under EXTRA_KEY.
 
         # First come the fields that the constructor takes. A field only has `may_be_absent` in classes that have a
         # `content`, such as typed dicts, so `name in content` never meets None.
@@ -133,8 +145,9 @@ def _packer(
                     inner = content[name] if has_content else getattr(value, name)
                     packed[name] = inner if type(inner) in exact else pack_field(inner)
                 except Mismatch as mismatch:
-                    # pydantic may be able to convert the value to the field's type; see `_repack`. That is not tried
-                    # if the error is in a field of an inner object, as a dot in its path shows.
+                    # `_repack` lets pydantic convert the value to the field's type, and stores it in `packed`. The
+                    # mismatch stands in three cases: the class is not a pydantic model, the error is in a field of an
+                    # inner object (its path has a dot), or the conversion fails.
                     if coerce is None or "." in mismatch.path or not _repack(name, content, packed, coerce, pack_field):
                         raise mismatch.inside(f".{name}") from None
                 except not_set:
@@ -148,7 +161,7 @@ def _packer(
         if extra is not None and EXTRA_KEY in content:
             packed[EXTRA_KEY] = _pack_extra(content[EXTRA_KEY], extra, model.fields)
 
-        # For pydantic and msgspec: add the delegated fields, and check that the receiver will get an equal object.
+        # Add the delegated fields, and check the round trip: that the receiver will get an equal object.
         if is_validated:
             if model.knows_unset and UNSET_KEY in content:
                 packed[UNSET_KEY] = content[UNSET_KEY]

@@ -63,6 +63,17 @@ _MAX_THREADS = 1024
 class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
     """The results of :func:`scatter`: an iterator."""
 
+    # Where an item is recorded:
+    #
+    #     state of the item               `_jobs`    `_ended`    the window
+    #     not taken from `_items` yet     no         no          no
+    #     its job runs                    yes        no          has its slot
+    #     its job is over                 yes        yes         has its slot
+    #     collected, but not read yet     no         no          has its slot and its outcome
+    #
+    # The window does not raise the error that ends a `scatter` by itself. `fail` and `take` only store that error, and
+    # `raise_error` raises the stored error, if there is one.
+
     def __init__(
         self,
         method: Method | ScatteredFunction,
@@ -128,14 +139,15 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         self._window.farm.on_change = partial(self._mailbox.put, None)  # wake the reader when the capacity changes
         self._window.count_items()  # This tells the farm the length of `items`, if they have one.
         self._start_calls()
-        # The window stays small until a worker has reported its capacity. Wait for that, and then fill the window.
+        # The window stays small until a worker has reported its capacity (`supply`). Wait for that, and then fill the
+        # window. There is no need to wait if all items have been taken, or if the small window holds nothing back.
         while self._window.farm.supply is None and self._items is not None and self._is_held_back():
             _, any_job = next(iter(self._jobs.values()))
             any_job.wait()  # this returns at the next message, whichever job it is from
         self._start_calls()
 
     def _is_held_back(self) -> bool:
-        """Return whether fewer calls have started than the default window allows, and none of them has ended yet."""
+        """Return whether only the first few calls have started (fewer than ``MIN_WINDOW``), and all still run."""
         return 0 < len(self._jobs) < MIN_WINDOW and not self._ended
 
     def _start_calls(self) -> None:
@@ -153,13 +165,15 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         """Start the call of one item. An error of its arguments counts as the error of that call."""
         # `bind` connects if necessary. Its error ends the `scatter`, because it would occur for every item.
         bridge, remote, until = method.bind()
-        # With the first item, begin to follow the capacity of the workers. Infinity means that every item calls them.
+        # With the first item, let the farm begin to follow the capacity of the workers. The last argument of `note` is
+        # infinite because every item calls these workers.
         if not self._window.farm.taken:
             bridge.run_soon(partial(self._window.farm.note, remote.caller, remote.target, math.inf))
         try:
             self._submit(slot, self._job_for(slot, bridge, remote, until))
         except RpcNetError as error:
-            # The item could not be encoded. With `return_errors`, the error becomes its result, and nothing is raised.
+            # The item could not be encoded. With `return_errors`, `fail` makes the error the item's result. Otherwise
+            # the error ends the `scatter`, and `raise_error` raises it.
             self._window.add(slot)
             self._window.fail(slot, error)
             self._window.raise_error()
