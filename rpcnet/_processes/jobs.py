@@ -174,27 +174,34 @@ class PoolJobs:
         judge = self._histories[takers.route.number].judge
         if not free:
             return free
-        starts = self._starts(takers.route)
-        if not starts:
+        # The processes that are ready and not stuck: by index, the times at which their running jobs were sent.
+        working = self._starts(takers.route)
+        if not working:
             return free  # No process is worth waiting for, so any free slot will do.
         now = trio.current_time()
-        running_jobs = [(index, start) for index in starts for start in starts[index]]
+        running_jobs = [(index, sent_at) for index in working for sent_at in working[index]]
         # Update `judge.paused`. The judge needs the running jobs, since a job that lasts can show that a process works.
-        judge.review(starts, running_jobs, now)
+        judge.review(working, running_jobs, now)
         if retry is None:
-            # `judge.paused` limits a failing process to no job, or to one job that tests whether it has recovered.
+            # `judge.paused` has the number of new jobs that each paused process may get: 0, or 1 to test whether it has
+            # recovered. The other processes may use all their free slots.
             allowed = {process: judge.paused.get(process.index, slots) for process, slots in free.items()}
             return {process: slots for process, slots in allowed.items() if slots}
         # This attempt may be the last, because callers give up after a few, or because no other process is left. The
         # judge does not risk a last attempt on finding out whether a failing process has recovered.
-        is_last = len(retry.failures) + 1 >= min(_USUAL_ATTEMPTS, len(starts))
+        is_last = len(retry.failures) + 1 >= min(_USUAL_ATTEMPTS, len(working))
         # `chosen` has the indexes of the processes in which the retry may run now.
         chosen = judge.for_retry(
-            list(starts), retry.tried, retry.arrived_at, now, is_last=is_last, is_busy=lambda index: bool(starts[index])
+            list(working),
+            retry.tried,
+            retry.arrived_at,
+            now,
+            is_last=is_last,
+            is_busy=lambda index: bool(working[index]),
         )
-        # The judge has only considered the processes in `starts`. If another process has a free slot, it is allowed.
+        # The judge has only considered the processes in `working`. If another process has a free slot, it is allowed.
         return {
-            process: slots for process, slots in free.items() if process.index in chosen or process.index not in starts
+            process: slots for process, slots in free.items() if process.index in chosen or process.index not in working
         }
 
     def _starts(self, route: Route) -> dict[int, list[float]]:
@@ -205,8 +212,8 @@ class PoolJobs:
         starts = {}
         for process in self._processes:
             live = [job for call_id, job in process.jobs.items() if call_id not in process.cancelled]
-            # Without a live job, a process may still be busy with cancelled jobs that do not end. Or it is frozen: it
-            # has started none of its waiting calls for a long time.
+            # A process with a live job is never stuck. Any other process is stuck if it still has jobs, which are then
+            # cancelled jobs that do not end, or if it is frozen: it has started no waiting call for a long time.
             is_stuck = not live and (process.jobs or process.is_frozen)
             if process.state is State.READY and route.service not in process.not_ready and not is_stuck:
                 starts[process.index] = [job.sent_at for job in live if job.route is route]
@@ -275,38 +282,45 @@ class PoolJobs:
         history = self._histories[job.route.number]
         index = process.index
         earlier = history.jobs.get(checksum, ())
-        # A crash is *single* if the process has no recent failure. The retry may then run in the restarted process, so
-        # the job is not remembered.
+
+        # 1. Remember the job, so that its retry avoids this process. The exception is a crash of a process that has no
+        # recent failure: the retry may then run in the restarted process.
         is_single_crash = process.state is State.ENDED and index not in history.judge.failing
         if checksum is not None and not is_single_crash:
             failures = [*earlier, Failure(index, job.sent_at)]
             history.jobs.renew(checksum, failures[-_MAX_FAILURES_OF_A_JOB:])
-        # Only a first attempt is recorded for the caller. The failure of a retry always goes to the judge, together
-        # with the `earlier` failures of the same input.
-        if not earlier and self._has_only_bad_requests(job, index, now):
-            return  # The caller is to blame, so the failure does not count against the process.
+
+        # 2. If this was the job's first attempt, the caller may be to blame instead of the process.
+        if not earlier:
+            is_caller_to_blame = self._record_for_caller(job, index, now)
+            if is_caller_to_blame:
+                return
+
+        # 3. Count the failure against the process. The judge also gets the earlier failures of the same input.
         failures_in_a_row = history.judge.failed(index, job.sent_at, now, earlier)
         if failures_in_a_row == _WARN_AFTER:
             text = "%s has failed %d jobs of %s in a row; it gets fewer if it is broken"
             log.warning(text, process, _WARN_AFTER, job.route.method.full_name)
 
-    def _has_only_bad_requests(self, job: SentCall, index: int, now: float) -> bool:
+    def _record_for_caller(self, job: SentCall, index: int, now: float) -> bool:
         """Record a failure for the job's caller, and return whether the caller seems to send only bad inputs.
 
-        That is the case if its jobs have failed in several processes, and none of its running jobs has already lasted
-        twice as long as the failed job. A job that has lasted so long has not failed in the same way, and so suggests
-        that the caller has good inputs too.
+        That is the case if its jobs have failed in several processes, unless it has a running job with a good input.
         """
         callers = self._histories[job.route.number].callers
         address = job.call.session.peer_address
         indexes = {index, *callers.get(address, ())}
         callers.renew(address, indexes)
         failed_after = now - job.sent_at
-        return len(indexes) > 1 and not any(
+        if len(indexes) == 1:
+            return False
+        # A job that has already lasted twice as long as the failed job has not failed in the same way.
+        has_good_input = any(
             running.call.session is job.call.session and now - running.sent_at > 2 * failed_after
             for process in self._processes
             for running in process.jobs.values()
         )
+        return not has_good_input
 
 
 def _is_failure(error: StatusError) -> bool:

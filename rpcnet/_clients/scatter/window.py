@@ -11,15 +11,24 @@ Terms:
 * A finished item is *ahead* if results are ordered, and an earlier item has to be read first.
 * The *farm* is the set of workers (``farm.py``), and its *slots* are the calls that they can run concurrently. They are
   unrelated to the class :class:`Slot`, which is the record of one item.
-* The *supply* is the farm's latest estimate of what the workers can take. ``farm.supply`` is None until a worker has
-  answered, and ``supply.slots`` is 0 if the method has no slots. ``supply.room`` is the slots plus the short calls that
-  workers accept in advance, and ``supply.retries`` counts the calls that have failed and wait for another attempt.
+* The *supply* is the farm's latest estimate of what the workers can take. ``supply.room`` is the slots plus the short
+  calls that workers accept in advance, and ``supply.retries`` counts the failed calls that wait for another attempt.
+
+The limit on held items is either *fixed*, or *adapts* to the supply::
+
+    concurrency  farm.supply     meaning                                   limit
+    given        anything        the application has chosen the limit      fixed at concurrency
+    None         slots == 0      no slots are known, as for a method       fixed at MIN_WINDOW
+                                 that has none
+    None         None            no worker has answered yet                adapts, as if there were one slot
+    None         slots > 0       the workers have reported their slots     adapts
+
+The supply starts without slots. ``expect_method`` resets it to None, and the farm updates it as workers answer.
 
 The rules of this file:
 
-* The limit is *fixed* in two cases. If the application passes ``concurrency``, at most that many items are held. If the
-  method turns out to have no slots, the limit is ``MIN_WINDOW``. Memory and time do not count then.
-* Otherwise the limit follows the farm, and :attr:`ScatterWindow.room` is the smallest of three limits:
+* Memory and time do not count while the limit is fixed.
+* While the limit adapts, :attr:`ScatterWindow.room` is the smallest of three limits:
 
   1. *Number.* The window holds twice as many items as the farm can take, so a call is ready for each slot that becomes
      free. One slow item must not stop the others, so items that are ahead do not count while the reader waits for it.
@@ -62,7 +71,7 @@ MAX_AHEAD_BYTES = 64 << 20
 MAX_BYTES = 64 << 20
 """The memory for the other items, unless the slots need more."""
 _WINDOW = WaitReason.WINDOW  # looking up the member of an enum is slow
-_SLOT_BYTES = 1024
+_ITEM_OVERHEAD = 1024
 """The memory that is counted for each item, in addition to its data."""
 _LARGE_BYTES = 64 << 10
 
@@ -94,8 +103,7 @@ class Slot:
     is_ahead: bool = False
     """Whether it has finished before an earlier item, which is read first."""
     begun: float = -math.inf
-    """When the item's call began, if the call has a timeout. After a quick call, ``finish`` lets one more call wait for
-    a slot. A quick failure must not have that effect, so ``fail`` resets this time."""
+    """When the item's call began, if the call has a timeout. With ``-inf``, the call never counts as ending early."""
 
     def watch(self, target: Target, peer: Peer) -> tuple[Target, Callable[[BaseException | None], None]]:
         """Note the peer if an attempt on it succeeds.
@@ -130,8 +138,9 @@ class ScatterWindow:
         """The items, if they have a length."""
         self.farm: Farm = Farm()
         self._limit = concurrency or MIN_WINDOW
-        """The limit on held items if it is fixed. If it follows the farm, this is its minimum."""
+        """The limit on held items while it is fixed. While it adapts, this is its minimum."""
         self._follows_farm = concurrency is None
+        """Whether the supply decides if the limit is fixed or adapts; see the table at the top of the file."""
         self.max_limit: int = concurrency or MAX_WINDOW
         """The maximum of the limit on the number of items."""
         self._held = 0
@@ -142,7 +151,7 @@ class ScatterWindow:
         """The estimated memory of all held items."""
         self._ahead_bytes = 0
         """The part of ``_bytes`` that belongs to items that are ahead."""
-        self._usual_size = _SLOT_BYTES
+        self._usual_size = _ITEM_OVERHEAD
         """The memory that another item is expected to take: the largest recent size, which decays slowly."""
         self._timeout: float | None = None
         self._now: Callable[[], float] = float
@@ -173,7 +182,8 @@ class ScatterWindow:
         """
         farm = self.farm
         supply = farm.supply
-        if not self._follows_farm or (supply is not None and not supply.slots):  # the limit is fixed
+        is_fixed = not self._follows_farm or (supply is not None and not supply.slots)
+        if is_fixed:
             farm.held_by = None if self._held < self._limit else _WINDOW
             return self._limit - self._held
         supply = supply or Supply(slots=1, sure_slots=1)  # be careful until the first worker has answered
@@ -181,7 +191,8 @@ class ScatterWindow:
         # 1. The limit on the number of items. `supply.room` is 0 until a worker has answered.
         held = self._held
         held_bytes = self._bytes
-        if supply.room and self._ahead_bytes < MAX_AHEAD_BYTES and not self.is_ready:
+        may_run_ahead = supply.room and self._ahead_bytes < MAX_AHEAD_BYTES
+        if may_run_ahead and not self.is_ready:
             # The reader waits for a slow item, so the items that are ahead do not count. They count again once the next
             # result is ready, so that a slow reader stops new calls.
             held -= self._ahead
@@ -190,10 +201,11 @@ class ScatterWindow:
         # retries: a broken node would otherwise make room for a whole batch, and so start the timeouts of all items.
         # The farm counts the retries of the whole client, of which at most `_running` belong to this window.
         retries = min(supply.retries, self._running)
-        room = min(max(self._limit, 2 * supply.room) + retries, self.max_limit) - held
+        wanted = max(self._limit, 2 * supply.room) + retries
+        room = min(wanted, self.max_limit) - held
 
-        # 2. The limit on memory. The window does not see the request of a function, or of a call with middleware, so it
-        # also uses the size of the requests that have waited for a slot.
+        # 2. The limit on memory. If `slot.request` is a function, as for a call with middleware, the window cannot
+        # measure the request. So it also uses the size of a request that has recently waited for a slot.
         size = max(self._usual_size, supply.request_bytes)
         held_bytes = max(held_bytes, self._running * supply.request_bytes)
         # Twice the slots may always be held, and beyond that as many items as fit into `MAX_BYTES`.
@@ -223,9 +235,8 @@ class ScatterWindow:
 
     def is_large(self, slot: Slot) -> bool:
         """Return whether an item is so large that it may reduce ``room`` by more than 1. This works in any thread."""
-        # Bytes only count if the limit is not fixed.
-        counts_bytes = self._follows_farm and ((supply := self.farm.supply) is None or supply.slots > 0)
-        return counts_bytes and _running_bytes(slot) > _LARGE_BYTES
+        adapts = self._follows_farm and ((supply := self.farm.supply) is None or supply.slots > 0)
+        return adapts and _running_bytes(slot) > _LARGE_BYTES
 
     def count_items(self) -> None:
         """Tell the farm how many items there are. Call this in the thread that iterates, because ``len`` may block."""
@@ -239,8 +250,8 @@ class ScatterWindow:
         self.farm.taken += 1
         self._held += 1
         self._running += 1
-        # Memory and time are only tracked if the limit is not fixed.
-        if self._follows_farm and ((supply := self.farm.supply) is None or supply.slots):
+        adapts = self._follows_farm and ((supply := self.farm.supply) is None or supply.slots)
+        if adapts:
             self._resize(slot, _running_bytes(slot))
             if self._timeout is not None:
                 slot.begun = self._now()
@@ -260,7 +271,8 @@ class ScatterWindow:
         if not self._is_ordered:
             self._slots.append(slot)
         supply = self.farm.supply
-        if not self._follows_farm or (supply is not None and not supply.slots):  # the limit is fixed
+        is_fixed = not self._follows_farm or (supply is not None and not supply.slots)
+        if is_fixed:
             return self._slots[0] is slot  # only `take` makes room then, so only the next result matters
         if self._timeout is not None and supply is not None:
             # Adapt how many calls may wait for a slot: one more after a call that has ended early, else one fewer.
@@ -271,11 +283,13 @@ class ScatterWindow:
             #   twentieth of the timeout.
             early_within = self._timeout / (4 if self._may_wait < supply.slots else 20)
             step = 1 if self._now() - slot.begun < early_within else -1
-            self._may_wait = min(max(self._may_wait + step, 0), max(MIN_WINDOW, 2 * supply.room))
+            may_wait = max(self._may_wait + step, 0)
+            self._may_wait = min(may_wait, max(MIN_WINDOW, 2 * supply.room))
         if self._slots[0] is not slot:  # The result has to wait behind other results, so count its memory.
             # The items of a list stay in memory anyway. Skipping their estimate saves up to a millisecond.
             is_kept_anyway = type(self.sized) in (list, tuple)
-            self._resize(slot, (0 if is_kept_anyway else estimated_bytes(slot.item)) + estimated_bytes(result))
+            item_bytes = 0 if is_kept_anyway else estimated_bytes(slot.item)
+            self._resize(slot, item_bytes + estimated_bytes(result))
             if self._is_ordered:
                 slot.is_ahead = True
                 self._ahead += 1
@@ -284,7 +298,7 @@ class ScatterWindow:
 
     def _resize(self, slot: Slot, size: int) -> None:
         """Set the memory for which an item counts, given the bytes of its data."""
-        size += _SLOT_BYTES
+        size += _ITEM_OVERHEAD
         self._bytes += size - slot.size
         slot.size = size
         self._usual_size = max(size, self._usual_size * 15 // 16)
@@ -292,7 +306,7 @@ class ScatterWindow:
     def fail(self, slot: Slot, error: Exception) -> None:
         """Store the error of an item, as its result or as the end of everything."""
         slot.error = None
-        slot.begun = -math.inf
+        slot.begun = -math.inf  # Unlike a quick result, a quick failure must not let one more call wait for a slot.
         if self.is_result(error):
             slot.peer = None
             self.finish(slot, as_result(error))

@@ -14,8 +14,7 @@ The rules of this file:
 * Earlier releases of rpcnet must be able to read a description, and they reject unknown types but ignore unknown keys.
   So a newer type is described as ``str`` with a ``format``, and a protobuf message as ``bytes`` with a ``message``.
 * Release 0.4.0 cannot send data frames, protobuf messages or arrays of text in some fields of classes, and expects
-  another type there. In the plain data, such a field has that older type as ``type``, and the real one as
-  ``full_type``. A :class:`FieldSchema` in memory has the real type as ``type``, and the older one as ``older_type``.
+  another type there. The description of such a field has both types; see :class:`FieldSchema`.
 * The same classes are used to write and to read descriptions. A description may come from a peer, so an invalid one is
   rejected with the place of the error.
 """
@@ -142,7 +141,15 @@ class TypeSchema:
 
 @attrs.frozen
 class FieldSchema:
-    """A parameter of a method, or a field of a class or of an error."""
+    """A parameter of a method, or a field of a class or of an error.
+
+    If release 0.4.0 expects another type for the field, the two types change places in plain data, because that release
+    only reads ``type``. ``_plain`` makes this swap, and ``_with_full_type`` undoes it::
+
+                        type            older_type      full_type
+        in memory       the real type   the older type  None
+        in plain data   the older type  left out        the real type
+    """
 
     name: str
     type: TypeSchema
@@ -153,7 +160,7 @@ class FieldSchema:
     may_be_absent: bool = False
     """Whether the sender may leave the field out. Other fields are always sent, even if they have defaults."""
     older_type: TypeSchema | None = None
-    """The type that release 0.4.0 has for the same field, if that differs. See the rules of this file."""
+    """The type that release 0.4.0 has for the same field, if that differs."""
     full_type: TypeSchema | None = None
     """The real type while ``type`` holds the older type. It is only set on the way to and from plain data."""
 
@@ -266,7 +273,7 @@ def read_description(description: Mapping[str, Any]) -> MethodSchema:
     except Mismatch as mismatch:
         place = mismatch.path[:_MAX_PLACE] or "it"
         raise ValueError(f"not the description of a method: {place}: {mismatch.problem[:_MAX_PLACE]}") from None
-    # Restore the real types of the fields that have an older type for release 0.4.0; see the rules of this file.
+    # Restore the real types of the fields that have an older type for release 0.4.0; see `FieldSchema`.
     for name, named in method.definitions.items():
         method.definitions[name] = attrs.evolve(named, fields=tuple(map(_with_full_type, named.fields)))
     _check_names(method)
@@ -447,22 +454,27 @@ class _Describer:
     def _named(self, described: Annotation) -> str:
         """Return the name of a class or an enum, and add it and everything that it mentions to the definitions.
 
-        ``_names`` and ``_defined`` are shared by all methods of the service, so each class is only described once.
-        ``_definitions`` belongs to this method, which needs its own entry for each class that it can reach.
+        Each class is described only once for the whole service, and kept in ``_defined``. But each method needs its own
+        ``_definitions``, with every class that it can reach. So ``_defined`` also keeps the classes that the fields of
+        a class mention. For example, two methods use ``Order``, which has a field of the class ``Item``:
+
+        1. The first method describes the fields of ``Order``. That calls this function for ``Item``, which adds
+           ``Item`` to the method's definitions, and to ``_mentioned``. ``Order`` is stored with ``[Item]``.
+        2. The second method finds ``Order`` in ``_defined``, and does not look at its fields. The stored list tells it
+           to add ``Item`` to its definitions too.
         """
         if described not in self._names:
             self._names[described] = _unused_name(described.class_name, dict.fromkeys(self._names.values()))
         name = self._names[described]
         if name not in self._definitions:
             self._definitions[name] = NamedSchema("class")  # a placeholder, for a class that contains itself
-            # `_define` calls this method for the classes in the fields, and they add themselves to `_mentioned`.
             mentioned_by_outer = self._mentioned
             self._mentioned = []
-            if described not in self._defined:
-                self._defined[described] = self._define(described), self._mentioned.copy()
-            # If another method has defined the class, this method still needs the classes that its fields mention.
+            if described not in self._defined:  # step 1
+                named = self._define(described)  # This fills `_mentioned`.
+                self._defined[described] = named, self._mentioned.copy()
             self._definitions[name], mentioned = self._defined[described]
-            for inner in mentioned:
+            for inner in mentioned:  # step 2; directly after step 1, these classes are in the definitions already
                 self._named(inner)
             self._mentioned = mentioned_by_outer
         # Record the mention for the enclosing class, whose fields are being described.

@@ -151,6 +151,18 @@ class ThreadLimiter:
 
     A call gets a thread in one of two ways. A task uses :meth:`acquire`, then :meth:`run`, and finally :meth:`release`.
     The dispatcher uses the fast path :meth:`start`, which needs no task, but only works if a thread is free.
+
+    Each call has a :class:`ThreadUse`. Its state is given by the collections that contain it::
+
+        state      kept in                        counts against the limit  begins with      ends with
+        waiting    _waiting, indexed by _nested   no                        _wait            _leave_queue
+        running    _running                       yes                       _begin, _return  release, _step_aside
+        calling    _running and _calling          not for deeper calls      _count_wait(+1)  _count_wait(-1)
+        blocked    _running, counted by _blocked  yes                       while_blocked    the end of that block
+        aside      _aside                         no                        _step_aside      _return
+        returning  _aside and _returning          no                        _wait_to_return  _return
+
+    A call that leaves the queue is running, has a ``refusal``, or has been cancelled.
     """
 
     def __init__(self, config: RpcConfig, drain: Drain) -> None:
@@ -202,8 +214,8 @@ class ThreadLimiter:
         """How many running handlers are blocked, and have not stepped aside."""
         self._with_deadline = 0
         """How many waiting calls have a deadline."""
-        self._released_at = -math.inf
-        """When a thread last became free."""
+        self._progress_at = -math.inf
+        """When a thread last became free, or a returning handler last went on above the limit."""
         self._full_at = -math.inf
         """When a thread last became free after all had been in use."""
         self._warned_at = -math.inf
@@ -231,11 +243,11 @@ class ThreadLimiter:
             stalls_at = self._stuck_since() + self._stall_seconds
             if stalls_at <= trio.current_time():
                 # This is a stall. The nested calls that would end it may be waiting at their callers, because this node
-                # reports that it is full. To let them in, stop counting the calling handlers and the queue, which
-                # together are `lendable`. But do count the calls that have joined the queue since the stall. Otherwise
-                # the node would report room however many calls it has let in.
-                arrived_since = sum((use.waits_since or 0.0) >= stalls_at for use in self._waiting)
-                used += arrived_since - self.lendable
+                # reports that it is full. To let them in, stop counting the calling handlers and the queue.
+                used -= self.lendable
+                # But do count the calls that have joined the queue since the stall. Otherwise the node would report
+                # room however many calls it has let in.
+                used += sum((use.waits_since or 0.0) >= stalls_at for use in self._waiting)
         return 1, used, 0, 0, None
 
     def usage_for_jobs(self) -> Usage:
@@ -291,7 +303,7 @@ class ThreadLimiter:
             finally:
                 # Warn if the call ends without a thread, and no thread has become free in all of its wait. `now` is
                 # still the time of its arrival.
-                if use not in self._running and self._released_at <= now and use.refusal != DRAINING:
+                if use not in self._running and self._progress_at <= now and use.refusal != DRAINING:
                     self._warn_of_stall(use)
         if use.refusal is not None:
             raise overloaded(call, use.refusal)
@@ -447,16 +459,18 @@ class ThreadLimiter:
         """Return whether a call of this depth can have a thread now."""
         most = self._config.max_threads
         used = len(self._running)
-        # The call is nested, all threads are in use, and `max_threads` is not 1, with which handlers never overlap.
-        if depth and 1 < most <= used and self._can_grow():
-            used -= self._waiting_for(depth)  # handlers that may be waiting for this call must not keep it out
+        # Only a nested call can get an extra thread, and not with `max_threads=1`, with which handlers never overlap.
+        wants_extra_thread = depth and most > 1 and used >= most
+        if wants_extra_thread and self._can_grow():
+            # Handlers that may be waiting for this call must not keep it out.
+            used -= self._possible_callers(depth)
         return used < most
 
     def _can_grow(self) -> bool:
         """Return whether another thread beyond ``max_threads`` is allowed."""
         return len(self._running) + len(self._aside) < self._config.max_threads + _MAX_ASIDE
 
-    def _waiting_for(self, depth: int) -> int:
+    def _possible_callers(self, depth: int) -> int:
         """Return how many handlers may be waiting for a call of this depth: the calling ones with a lower depth.
 
         If the depth of the call is unknown, any calling handler may be waiting for it.
@@ -472,7 +486,7 @@ class ThreadLimiter:
         if not is_stuck:
             return math.inf
         # The last progress was that a thread became free, or that a handler began to wait.
-        return max(self._released_at, *self._calling.values())
+        return max(self._progress_at, *self._calling.values())
 
     def _end_stall(self, stalled: ThreadUse, now: float) -> None:
         """Treat the waiting calls of the method of ``stalled`` as the deepest calls, so that they get threads.
@@ -520,16 +534,15 @@ class ThreadLimiter:
         If no thread becomes free for ``_DEADLOCK_AFTER`` seconds, the handler goes on above the limit.
         """
         while use in self._aside and not self._has_room(use.depth):
-            released_at = self._released_at
+            progress_before = self._progress_at
             returned = self._returning.setdefault(use, trio.Event())
             with trio.move_on_after(_DEADLOCK_AFTER):
                 await returned.wait()
-            # If no thread was released in all that time, stop waiting. `while_blocked` then counts the handler as
-            # running, above the limit.
-            if self._released_at == released_at:
-                # The other returning handlers take this for progress, and wait for another period. So the handlers
-                # exceed the limit one at a time.
-                self._released_at = trio.current_time()
+            if self._progress_at == progress_before:
+                # There was no progress, so stop waiting. `while_blocked` then counts the handler as running, above the
+                # limit. This counts as progress for the other returning handlers, so that they wait for another period
+                # and exceed the limit one at a time.
+                self._progress_at = trio.current_time()
                 return
 
     def _return(self, use: ThreadUse) -> None:
@@ -567,7 +580,7 @@ class ThreadLimiter:
         self._calling.pop(use, None)
         if len(self._running) + 1 == self._config.max_threads:  # With this call, all threads were in use.
             self._full_at = now
-        self._released_at = self._last_ended[use.method] = now
+        self._progress_at = self._last_ended[use.method] = now
         self._policy.record(use.number, now - begun, now)
         if use.is_stream:
             self._streams -= 1
@@ -633,10 +646,11 @@ class ThreadLimiter:
         if use.depth:
             self._nested.setdefault(use.depth, OrderedDict())[use] = None
         now = since
-        is_reviewed = False  # whether a review can have seen this call yet
+        awaits_first_review = True  # until this call has made a review itself, or has slept once
         while True:
             # The queue has no task, so this call does its work: the review, the end of a stall, and the timeout.
-            is_reviewed = self._review(now) or is_reviewed
+            if self._review(now):
+                awaits_first_review = False
             # If the threads are not stuck, this is the earliest time at which a stall could be complete.
             stalls_at = min(self._stuck_since(), now) + self._stall_seconds
             if now >= stalls_at and self._config.max_threads > 1:
@@ -653,7 +667,7 @@ class ThreadLimiter:
             review_at = now + max((use.deadline - now) / 2, _LEAST_WAIT)
             if use.deadline != math.inf and self._config.refuse_late_calls:
                 grace_ends = since + GRACE * (use.deadline - since)
-                if not is_reviewed:
+                if awaits_first_review:
                     review_at = self._policy.review_at
                 elif now < grace_ends:
                     review_at = grace_ends
@@ -662,34 +676,35 @@ class ThreadLimiter:
                 with trio.move_on_at(min(timeout_at, review_at, check_stall_at)):
                     await lot.park()
             now = trio.current_time()
-            is_reviewed = True  # The wakeup for reason 1 is only needed once.
+            awaits_first_review = False
 
     def _check_timeout(self, use: ThreadUse, since: float, now: float, *, is_own: bool) -> float:
         """Refuse a call that has waited too long, and return when to check again.
 
         A ``queue_timeout`` counts from ``since``, when the call arrived. Without that setting, a default timeout
-        applies, but only while no thread can be expected to become free. ``is_own`` is as in :meth:`_wait`.
+        applies, but only while no thread can be expected to become free: streams hold all threads, or a nested call
+        cannot pass the queue. ``is_own`` says that this node has made the call.
         """
         timeout = self._config.queue_timeout
+        counts_from = since
         if timeout is None:
             timeout = DEFAULT_QUEUE_TIMEOUT
-            # Below, `since` becomes the time from which that default timeout counts.
             # A nested call normally passes the queue, and gets an extra thread. There are two exceptions:
             # * With `max_threads=1`, there are no extra threads. That is a deadlock if the one running handler has
             #   made the call, which `is_own` suggests.
             # * With a higher limit, the extra threads may be used up.
             cannot_pass = is_own if self._config.max_threads == 1 else not self._can_grow()
             if self._streams >= self._config.max_threads:  # streams may keep their threads forever
-                since = max(since, self._released_at)
-            elif cannot_pass and self._waiting_for(use.depth):
+                counts_from = max(since, self._progress_at)
+            elif cannot_pass and self._possible_callers(use.depth):
                 # This may be a deadlock. Count from its start, so that a retry does not wait all over again.
-                since = min(self._stuck_since(), now)
+                counts_from = min(self._stuck_since(), now)
             else:  # a unary handler ends at some time, so the timeout does not run
-                since = now
-        if now >= since + timeout:
+                counts_from = now
+        if now >= counts_from + timeout:
             use.refusal = f"the node is full: the call got no thread within {timeout:g} s (queue_timeout); {self}"
             self._leave_queue(use)
-        return since + timeout
+        return counts_from + timeout
 
     def _review(self, now: float) -> bool:
         """Refuse the waiting calls that would be late, if a review is due. Return whether there was a review."""
@@ -697,8 +712,8 @@ class ThreadLimiter:
             return False
         # A call that is deeper than some calling handler may get an extra thread, so its wait cannot be predicted from
         # the queue. Only the other calls are reviewed.
-        depth = min([use.depth for use in self._calling], default=math.inf)
-        in_order = [use for use in self._waiting if use.depth <= depth]
+        lowest_calling_depth = min([use.depth for use in self._calling], default=math.inf)
+        in_order = [use for use in self._waiting if use.depth <= lowest_calling_depth]
         running = [(use.number, begun) for use, begun in self._running.items()]
         for use, wait in self._policy.review(in_order, running, now).items():
             use.refusal = f"{too_late('a thread', wait, use.deadline - now)}; {self}"
