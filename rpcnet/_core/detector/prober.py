@@ -73,12 +73,24 @@ def schedule(q90: float, period: float) -> tuple[tuple[float, ...], float]:
 
 @attrs.define(eq=False)
 class Cycle:
-    """One attempt to get an answer from a node, with all its pings."""
+    """One attempt to get an answer from a node, with all its pings.
+
+    The times of the pings and of the end are relative to ``started_at``, so moving the start moves all remaining steps.
+    These events change the timetable::
+
+        event                               method          effect
+        a ping is sent late                 Prober.attempt  the start moves by the lateness, unless after a refusal
+        this node stalls                    Prober.delay    the start moves by the stall, which is added to `paused`
+        it stalls, and pauses are used up   Prober.delay    an overdue end waits once for the socket: `is_postponed`
+        the target's port is closed         Prober.refuse   the slowdown is undone, and an overdue step is due now
+
+    The detector also sets ``is_postponed``, when it puts off an end that it handles late.
+    """
 
     node_id: str
     boot_id: int
     started_at: float
-    """When the first ping is due."""
+    """When the first ping is due. Delays move this time forward, even after that ping."""
     offsets: tuple[float, ...]
     """When the pings are due, relative to the start."""
     length: float
@@ -236,6 +248,7 @@ class Prober:
 
         An answer is overdue if the cycle has sent a second ping, or repeats an inconclusive cycle.
         """
+        # With no ping, the cycle has not begun. With exactly one, its answer is not overdue yet.
         return any(len(cycle.seqs) != 1 or cycle.repeats for cycle in self.cycles.values())
 
     # --- predictions
@@ -275,8 +288,8 @@ class Prober:
             period = self._period * self.slowdown
             # If this node has slowed down a lot, the measured round trip is ignored. ``schedule`` limits the step, so
             # passing a whole period gives the longest step, and the fewest pings.
-            step = self.round_trips.q90(node_id) if self.slowdown <= _BRIEF_SLOWDOWN else period
-            offsets, length = schedule(step, period)
+            q90 = self.round_trips.q90(node_id) if self.slowdown <= _BRIEF_SLOWDOWN else period
+            offsets, length = schedule(q90, period)
             repeats = 0 if after is None else after.repeats + 1
             asks_from = ASKING_AFTER * period
             cycle = Cycle(node_id, boot_id, at, offsets, length, asks_from, silence, repeats, self.slowdown)
@@ -320,9 +333,10 @@ class Prober:
         )
 
     def is_lenient(self, cycle: Cycle, now: float) -> bool:
-        """Return whether a target's silence means nothing: many nodes are joining, and its port is not closed.
+        """Return whether a target's silence is excused, so that no helpers or connections are asked.
 
-        No helpers or connections are asked then. The closed port may be known from this cycle, or from a suspicion.
+        Silence is excused until ``lenient_until``, because many nodes are joining. A closed port is never excused,
+        whether it is known from this cycle or from a suspicion.
         """
         if now >= self.lenient_until or cycle.is_refused:
             return False
