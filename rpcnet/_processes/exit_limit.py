@@ -2,22 +2,31 @@
 
 A process manager only restarts a process that has ended. But Python waits forever for a thread or a
 full pipe. So the steps of the exit have limits. The server first has its *drain timeout* to finish its running calls.
-The numbers are the seconds after that timeout at which each step must be over::
+All limits count from the *base time*, which is 17 seconds after that timeout. Each step must be over by::
 
-    1. the server drains, and runs its services' `__exit__`      18
-    2. Python waits for threads, executors and `to_thread`       17, or a second after step 1
-    3. the exit handlers run                                     none, or 19 if step 1 or step 2 was late
-    4. open files are flushed                                    19.7
-    5. Python frees its objects, and libraries clean up          20
+    1. the server drains, and runs its services' `__exit__`      base + 1
+    2. Python waits for threads, executors and `to_thread`       base; after a slow step 1, at most base + 1.5
+    3. the exit handlers run                                     no limit in the main thread; base + 2 otherwise
+    4. open files are flushed                                    base + 2.7
+    5. Python frees its objects, and libraries clean up          base + 3
 
-Step 1 usually ends long before its limit, and step 2 then lasts until second 17. If step 1 ends late, step 2 gets one
-more second instead, but ends by second 18.5.
+Step 1 usually ends long before the base time. If it ends later than base - 1, step 2 gets one second from then on, as
+far as base + 1.5 allows.
+
+The main thread takes these steps as in any program. If it misses a limit, a thread called the *watcher* takes over: it
+reports what is late, takes the steps 3 and 4 that remain, kills the children of ``multiprocessing``, and skips step 5.
 
 The countdown pauses while the main thread is in step 3. An exit handler may be saving the application's work, and a
 program may rely on Python to wait for it. The pause covers the handlers that were registered during the command.
 
-The main thread takes these steps as in any program. If it misses a limit, a thread called the *watcher* takes over: it
-reports what is late, takes steps 3 and 4, kills the children of ``multiprocessing``, and exits without step 5.
+The timeline of the countdown:
+
+* ``start`` sets the base time and starts the watcher. It also starts a timer of ``faulthandler``, which ends the
+  process at the limit of step 5 even if the watcher cannot get the GIL.
+* ``note_stopped`` tells the watcher that step 1 is over.
+* ``_claim_exit_handlers`` begins step 3. It pauses the countdown, and cancels the timer of ``faulthandler``.
+* ``_resume_countdown`` ends step 3. It postpones the base time by the length of the pause, and sends the new time to
+  the watcher. Except on Windows, it also schedules a SIGALRM for just after the limit of step 5.
 
 The rules of this file:
 
@@ -51,7 +60,8 @@ from typing import Any
 from .exiting import flush_files, flush_files_at_exit, run_exit_handlers
 
 _THREAD_SECONDS = 17.0
-"""The limit of step 2, in seconds after the drain timeout. The next five limits are in seconds after this limit."""
+"""Seconds from the end of the drain timeout to the base time, which is the usual limit of step 2."""
+# The other limits, in seconds after the base time.
 _SERVER_AFTER = 1.0  # step 1
 _LATEST_THREADS_AFTER = 1.5  # step 2, if step 1 has ended late
 _EXIT_HANDLERS_AFTER = 2.0  # step 3
@@ -59,7 +69,7 @@ _FLUSH_AFTER = 2.7  # step 4
 _DEADLINE_AFTER = 3.0  # step 5
 
 _LEAST_THREAD_SECONDS = 1.0
-"""Step 2 gets this long even after the slowest step 1, so that the idle threads of an executor can end."""
+"""How long step 2 gets after a slow step 1, so that the idle threads of an executor can end."""
 _REPORT_SECONDS = 0.2
 """How long the watcher waits for its report to be written, since stderr may be a full pipe."""
 _ALARM_DELAY = 0.2
@@ -102,18 +112,18 @@ class ExitLimit:
         self._pid: int | None = None
         """The process that has entered :meth:`enforced`. A fork of that process must not be limited."""
         self._limit: float | None = None
-        """The time of the limit of step 2, from which all other limits count; None until the countdown starts."""
+        """The base time, by ``monotonic()``; None unless the countdown has started."""
         self._code: int | None = None
         """The exit code; None during step 1."""
         self._has_command_returned = False
         self._server_ends: SimpleQueue[None] = SimpleQueue()
         """Gets an item when step 1 is over. A queue wakes the watcher without needing a lock in the main thread."""
         self._exit_handlers = threading.RLock()
-        """Acquired for good by the thread that claims the exit handlers."""
+        """The thread that acquires this lock runs the exit handlers. The lock is never released."""
         self._paused_at = 0.0
         """The time at which the main thread began to run the exit handlers."""
         self._postponed_limits: SimpleQueue[float] = SimpleQueue()
-        """Gets the new value of ``_limit`` when the main thread has run the exit handlers."""
+        """Gets the new base time when the main thread has run the exit handlers."""
 
     # --- in the main thread
 
@@ -167,20 +177,19 @@ class ExitLimit:
         """Start the countdown, unless it is already running. A signal handler may call this."""
         if self._pid != os.getpid() or self._limit is not None:
             return
-        # `limit` is the limit of step 2. The other limits are computed from it.
-        limit = monotonic() + min(drain_timeout, _LONGEST_DRAIN) + _THREAD_SECONDS
-        self._limit = limit
+        base = monotonic() + min(drain_timeout, _LONGEST_DRAIN) + _THREAD_SECONDS
+        self._limit = base
         # All threads are started now, because Python refuses new threads while it shuts down. They are plain threads of
         # `_thread`, whose start takes no lock that the code interrupted by the signal may hold.
         with suppress(RuntimeError, OSError):  # The process has run out of threads or descriptors.
             report = _Action(self._report)
             exit_handlers = _Action(_run_late_exit_handlers)
             flush = _Action(flush_files)
-            _thread.start_new_thread(self._watch, (limit, report, exit_handlers, flush))
+            _thread.start_new_thread(self._watch, (base, report, exit_handlers, flush))
             # The watcher cannot run while an extension holds the GIL, but this timer can. It exits with 1. Its stacks
             # are discarded, because writing them to a full pipe would block it.
             nowhere = os.open(os.devnull, os.O_WRONLY)
-            faulthandler.dump_traceback_later(_seconds_until(limit + _DEADLINE_AFTER), exit=True, file=nowhere)
+            faulthandler.dump_traceback_later(_seconds_until(base + _DEADLINE_AFTER), exit=True, file=nowhere)
 
     def _claim_exit_handlers(self) -> None:
         """Run as the first exit handler, and pause the countdown.
@@ -205,14 +214,14 @@ class ExitLimit:
             signal.setitimer(signal.ITIMER_REAL, _seconds_until(self._limit + _DEADLINE_AFTER) + _ALARM_DELAY)
 
     def _is_main_thread(self) -> bool:
-        """Return whether exit handlers run in the usual way: neither for the watcher, nor in a fork."""
+        """Return whether this is the main thread of the limited process, and not a watcher's thread or a fork."""
         return threading.get_ident() == threading.main_thread().ident and self._pid == os.getpid()
 
     # --- in other threads
 
-    def _watch(self, limit: float, report: _Action, exit_handlers: _Action, flush: _Action) -> None:
+    def _watch(self, base: float, report: _Action, exit_handlers: _Action, flush: _Action) -> None:
         """Run the watcher. If the process exits in time, this thread ends with it while it is still waiting."""
-        self._wait_for_first_steps(limit)
+        self._wait_for_first_steps(base)
         if self._has_command_returned and _program_goes_on():
             # The command was only a part of a longer program, such as a test runner. Stop the countdown.
             faulthandler.cancel_dump_traceback_later()
@@ -221,28 +230,29 @@ class ExitLimit:
         if self._exit_handlers.acquire(blocking=False):
             # The main thread has not reached the exit handlers, so it is late.
             report.run(until=monotonic() + _REPORT_SECONDS)
-            exit_handlers.run(until=limit + _EXIT_HANDLERS_AFTER)
+            exit_handlers.run(until=base + _EXIT_HANDLERS_AFTER)
         else:
-            # The main thread runs the exit handlers, however long they take, and then flushes the files. If it is stuck
-            # in one file, the watcher needs time to flush the other files, so it takes over before the limit of step 4.
-            limit = self._postponed_limits.get()
-            sleep(_seconds_until(limit + _EXIT_HANDLERS_AFTER))
+            # The main thread has claimed the exit handlers. Wait for them, however long they take.
+            base = self._postponed_limits.get()
+            # The main thread now flushes the files, and may get stuck in one. So take over when the time of step 4
+            # begins, which leaves that time for flushing the other files.
+            sleep(_seconds_until(base + _EXIT_HANDLERS_AFTER))
             report.run(until=monotonic() + _REPORT_SECONDS)
-        flush.run(until=limit + _FLUSH_AFTER)
+        flush.run(until=base + _FLUSH_AFTER)
         try:
             kill_children()
         finally:
             os._exit(1 if self._code is None else self._code)
 
-    def _wait_for_first_steps(self, limit: float) -> None:
+    def _wait_for_first_steps(self, base: float) -> None:
         """Wait until the time for steps 1 and 2 is over."""
         try:
-            self._server_ends.get(timeout=_seconds_until(limit + _SERVER_AFTER))
+            self._server_ends.get(timeout=_seconds_until(base + _SERVER_AFTER))
         except Empty:
             return  # Step 1 has missed its limit, so step 2 has not even begun.
-        # Step 2 lasts until its own limit, or for a second from now if step 1 has ended late, but never into step 3.
-        threads_limit = max(limit, monotonic() + _LEAST_THREAD_SECONDS)
-        sleep(_seconds_until(min(threads_limit, limit + _LATEST_THREADS_AFTER)))
+        # Step 2 lasts until the base time, or for a second from now if step 1 has ended late, but never into step 3.
+        threads_limit = max(base, monotonic() + _LEAST_THREAD_SECONDS)
+        sleep(_seconds_until(min(threads_limit, base + _LATEST_THREADS_AFTER)))
 
     def _report(self) -> None:
         """Write to stderr what keeps the process from exiting."""
