@@ -5,12 +5,20 @@ send and what they get back. The decorators work in two steps. ``@rpc`` stores i
 ``@service`` then finds the marked methods, checks them with the help of ``_services/signatures.py``, and stores a
 :class:`ServiceDefinition` on the class. Stubs and servers get that definition from :func:`definition_of`.
 
+A *local call* is a call on the service object itself. It looks like a call on a stub: a plain ``def`` is awaited, and a
+method that returns a stream is entered with ``async with``. For that, a method gets up to two wrappers, in this order:
+
+1. ``awaitable(function)`` wraps an ``async def`` that another decorator has hidden behind a plain ``def``, and makes it
+   async again. Any other function is returned as it is.
+2. ``direct(function)`` adds the *wrapper for local calls*. An ``async def`` with a single result is returned as it is.
+   ``written(wrapper)`` removes this wrapper, so ``written(function) is function`` means that there is none.
+
+``@rpc`` applies both. An override without ``@rpc`` gets them later: both from ``@service`` if its class is decorated,
+and otherwise only the first, from :func:`definition_of`.
+
 The rules of this file:
 
-* A marked method is called in the same way on a stub and on the service object itself, which is a *local call*: a plain
-  ``def`` is awaited, and a method that returns a stream is entered with ``async with``. So ``@rpc`` wraps such methods
-  with ``direct(function)``. No further decorator may be put on top of that wrapper. ``written(wrapper)`` returns the
-  function as its author wrote it. An ``async def`` with a single result needs no wrapper.
+* No further decorator may be put on top of the wrapper for local calls. ``is_covered`` detects such a decorator.
 * Anything unsupported is rejected when the class is defined, not at the first call. The error names the class, the
   method and the parameter.
 * A subclass of a decorated class, protocol or abstract class serves the inherited contract, and may implement each
@@ -257,9 +265,7 @@ def _mark(
         timeout = float(timeout)
     mark = Mark(idempotent, tuple(raises), asyncio, selector, key, spill_over, declines_asyncio, concurrency, timeout)
     setattr(method, _MARK, mark)
-    # A decorator whose wrapper is a plain `def` makes an `async def` look plain, and `awaitable` makes it async again.
-    # It may call that wrapper in a thread of Trio, which `asyncio` rules out. `direct` then adds the wrapper for local
-    # calls.
+    # `awaitable` may run another decorator's plain `def` in a thread of Trio, unless the method runs under asyncio.
     return direct(awaitable(method, asyncio=asyncio))
 
 
@@ -493,8 +499,8 @@ def _make_awaitable(cls: type, name: str, *, asyncio: bool) -> Any:
     If the method is a plain wrapper around an ``async def``, it is replaced in the class with an async wrapper.
     """
     member = getattr(cls, name)
-    # Two kinds of methods are left alone. If `written` returns another function, @rpc has wrapped the method, and has
-    # already called `awaitable`. If `is_covered`, a further decorator is above @rpc, which the later checks reject.
+    # Skip a method that has the wrapper for local calls, because @rpc has already applied `awaitable` to it.
+    # Also skip a covered method, which has a further decorator above @rpc, because the later checks reject it.
     if isinstance(member, types.FunctionType) and written(member) is member and not is_covered(member):
         replaced = awaitable(member, asyncio=asyncio)
         if replaced is not member:
@@ -551,7 +557,7 @@ def _hidden_mark(cls: type, name: str) -> Mark | None:
 def _marked_methods(cls: type) -> dict[str, Mark]:
     """Return the mark of each marked method, by name. An override without a mark keeps the mark of the original."""
     marks: dict[str, Mark] = {}
-    defined: dict[str, Any] = {}  # The last override of each marked method.
+    defined: dict[str, Any] = {}  # The most derived override of each marked method.
     # Go from the base classes to the class itself, so that each override is applied after what it overrides.
     for base in reversed(cls.__mro__):
         for name, member in vars(base).copy().items():

@@ -18,7 +18,21 @@ The rules of this file:
   ``nursery.start`` leave them to a thread, because the application waits meanwhile. ``start_soon`` cannot wait, and the
   application may change the arguments in its next statement, so it encodes them on the spot.
 
-``scatter`` uses :func:`prepare_call`, and a nursery uses :class:`ArgumentCopies`.
+``scatter`` uses :func:`prepare_call`, and a nursery uses :class:`ArgumentCopies`. Each takes the first case that
+applies, and keeps this until the call starts::
+
+    prepare_call             the call has no layers          the encoded arguments
+                             the item cannot change          the originals
+                             otherwise                       a snapshot of the item, and the other originals
+
+    ArgumentCopies.capture   bulky, and the caller waits     copies of the outer containers
+                             all arguments are immutable     the originals
+                             the budget is exceeded          the originals and a checksum
+                             the call has no layers          the encoded arguments
+                             otherwise                       a snapshot of all arguments
+
+A *snapshot* is a deep copy or, if copying fails, the originals and a checksum. ``Arguments`` is a pair of positional
+and keyword arguments.
 """
 
 from __future__ import annotations
@@ -79,8 +93,8 @@ def prepare_call(
         except Exception as error:
             if isinstance(error, Bulky) or not remote.caller.middleware:
                 raise
-            # The call has middleware but no layers, so the middleware consists of hooks, which run before and after a
-            # call. They must see the error, so the call is made, and fails inside them.
+            # Middleware without layers consists of hooks. The hooks must see the error, so return a call that runs the
+            # hooks and fails with that error.
             return partial(_without_attempts, remote.caller.unencoded(remote.target, error, args, kwargs))
     # The call has layers, and so needs objects. Only an item that may change is copied before the call starts.
     if not item_may_change:
@@ -116,9 +130,10 @@ def _snapshot(
 
     Args:
         remote: the method.
-        args: the arguments. A stream of requests is not copied.
-        kwargs: the keyword arguments.
-        fixed: further arguments, which come first. Many calls share them, so they are only copied when a call starts.
+        args: the positional arguments to copy now. A stream of requests is not copied.
+        kwargs: the keyword arguments to copy now.
+        fixed: the arguments that all calls of a ``scatter`` share; the positional ones precede ``args``. They are read
+            when the call starts, and are copied then if there is middleware.
     """
     codec = remote.target.codec
 
@@ -127,14 +142,17 @@ def _snapshot(
         return copied_arguments(codec, *arguments) if remote.caller.middleware else arguments
 
     def with_fixed(copies: Arguments) -> Arguments:
-        """Return all arguments of the call. Each ``Arguments`` is a pair of (positional, keyword) arguments."""
+        """Return all arguments of the call when it starts: the fixed arguments, followed by the copies."""
         fixed_args, fixed_kwargs = for_middleware(fixed)
         return (*fixed_args, *copies[0]), {**fixed_kwargs, **copies[1]}
 
-    # Try the native copier first, and then `copy.deepcopy`. `requests` is the argument that is a stream, if any.
-    _, _, requests = codec.split_requests(args, kwargs)
+    _, _, requests = codec.split_requests(args, kwargs)  # `requests` is the argument that is a stream, or None.
+
+    # First choice: the codec's native copier, which returns NotImplemented if it cannot copy the arguments.
     if requests is None and (native_copy := codec.copier.copy((args, kwargs))) is not NotImplemented:
         return partial(with_fixed, native_copy)
+
+    # Second choice: `copy.deepcopy` of each argument except the stream.
     with suppress(Exception):  # a class may refuse to be copied in any way
         copies = tuple(value if value is requests else _copy(value) for value in args)
         named = {name: value if value is requests else _copy(value) for name, value in kwargs.items()}
@@ -151,7 +169,8 @@ def _check_not_bulky(remote: RemoteMethod, arguments: Arguments) -> None:
     try:
         _encode(remote, arguments, may_block=False)
     except Exception as error:
-        if isinstance(error, Bulky):  # the call reports other errors, and middleware sees them
+        # Other errors are ignored here, because the call raises them later, where middleware sees them.
+        if isinstance(error, Bulky):
             raise
 
 
@@ -201,8 +220,8 @@ class ArgumentCopies:
         if all(type(value) in _IMMUTABLE for value in (*args, *kwargs.values())):
             # Nothing can change, so nothing has to be captured.
             return CapturedCall(partial(remote, *args, **kwargs))
-        # A call without layers keeps only its encoding. Such calls share the bytes of a long argument that repeats, and
-        # `own_bytes` does not count these. A call with layers gets full copies, whose size is about that of `body`.
+        # A call with layers keeps full copies, which are about as large as `body`. A call without layers keeps `body`
+        # itself. Bodies share the bytes of a long argument that repeats, and `own_bytes` leaves the shared bytes out.
         size = len(body) if remote.has_layers else own_bytes(body)
         if self._size + size > MAX_COPIED_BYTES:  # over the budget, so keep only a checksum
             unchanged = partial(_if_unchanged, remote, arguments, _checksum(body))

@@ -65,7 +65,12 @@ def transmit_limit(multiplier: int, n_members: int) -> int:
 class GossipRounds:
     """When gossip is sent, and to which nodes.
 
-    The membership machine calls ``begin``, ``choose`` and ``end`` for each round, in this order.
+    The membership machine calls these methods for each round, in this order:
+
+    1. :meth:`begin` sets ``at``, the earliest time of the next round. A late round postpones the next round.
+    2. :meth:`choose` returns the receivers.
+    3. :meth:`end` records whether news is left. If so, the next round is *expected* at ``at``, and is late if it begins
+       after that time. If not, the next round waits for news, and is never late.
 
     Args:
         interval: seconds between rounds.
@@ -75,7 +80,7 @@ class GossipRounds:
     def __init__(self, interval: float, now: float) -> None:
         self._interval = interval
         self._expected = math.inf
-        """When the next round should begin; infinite if the last round left no news, so that no round can be late."""
+        """When the next round is expected; infinite if no round is expected."""
         self._latest: list[str] = []
         """The receivers of the last rounds, the latest last."""
         self.at: float = now
@@ -85,9 +90,8 @@ class GossipRounds:
     def is_expected(self) -> bool:
         """Whether the last round left news for the next one.
 
-        The timer of that next round must fire even if probes and answers have carried the news away meanwhile. Only
-        :meth:`end` clears the expected time. If that time stayed, a round for later news would be measured against it,
-        and would seem to be late.
+        An expected round must take place even if probes and answers have carried the news away meanwhile, because only
+        :meth:`end` clears the expected time. Otherwise the next round, perhaps much later, would count as late.
         """
         return self._expected < math.inf
 
@@ -181,8 +185,8 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
     def transmit_limit(self, n_members: int) -> int:
         """Return how often an update is sent in a cluster of ``n_members``, given the loss.
 
-        A share of ``exp(-limit)`` of the nodes misses an update, where only the datagrams that arrive count. So the
-        limit is divided by the share that arrives. Otherwise one node in 5,000 would miss an update at 30 % loss.
+        If k datagrams of each sender arrive, a share of ``exp(-k)`` of the nodes misses the update. To keep k constant,
+        the limit is divided by the share that arrives. Otherwise one node in 5,000 would miss an update at 30 % loss.
         """
         return round(transmit_limit(self._multiplier, n_members) / (1.0 - self.loss))
 
@@ -330,11 +334,19 @@ class RefreshQueue:
         return [encode_age(now - published_at) + refresh for _, (refresh, published_at, _) in chosen]
 
 
-# The multiples of tau, after a typical node was informed, until only one node in 10,000, or in 100, is uninformed.
-_NEARLY_ALL = 9.21  # ln(10^4)
-_MOST = 4.61  # ln(100)
-_MAX_SURPRISE = math.log(100.0)  # One sample in a hundred is this much later than usual, in units of tau.
-_DEVIATIONS = math.pi / math.sqrt(3.0)  # The standard deviation of the ages by the formula, in units of tau.
+# --- how long news takes to spread
+#
+# News spreads like an epidemic. At first, the number of informed nodes grows exponentially with the time constant
+# *tau*, so a typical node is informed after tau ln(N + 1). Then the number of uninformed nodes shrinks with the same
+# constant, so one node in k is still uninformed tau ln(k) later.
+# *The formula* is the sum of both times: tau (ln(N + 1) + ln(k)).
+
+# These four constants are in units of tau.
+_NEARLY_ALL = 9.21  # ln(k) for k = 10,000
+_MOST = 4.61  # ln(k) for k = 100
+_MAX_SURPRISE = math.log(100.0)  # One sample in a hundred is this much later than usual.
+_DEVIATIONS = math.pi / math.sqrt(3.0)  # The standard deviation of the ages, as the formula predicts it.
+
 _PRIOR_WEIGHT = 10.0  # Mean and variance start at the formula's values, with the weight of this many samples.
 _FORGET = 0.99  # At the two samples per minute of a quiet cluster, old ones lose half their weight in half an hour.
 # The measured time is always between these multiples of the formula's value.
@@ -350,8 +362,7 @@ def time_constant(interval: float, fanout: int, one_way_loss: float) -> float:
 def dissemination_time(interval: float, fanout: int, n_members: int, one_way_loss: float) -> float:
     """Return the seconds until news has reached 99.99 % of the cluster, by the formula alone.
 
-    A node uses this time to tell fresh gossip from old gossip, by its age. :class:`DisseminationTime` explains the
-    formula.
+    A node uses this time to tell fresh gossip from old gossip, by its age.
     """
     return time_constant(interval, fanout, one_way_loss) * (math.log(n_members + 1) + _NEARLY_ALL)
 
@@ -359,9 +370,7 @@ def dissemination_time(interval: float, fanout: int, n_members: int, one_way_los
 class DisseminationTime:
     """Estimates D, the seconds in which news reaches 99 % of the nodes.
 
-    News spreads like an epidemic. At first, the number of informed nodes grows exponentially with the time constant
-    ``tau``, so a typical node is informed after ``tau ln(N + 1)``. Then the number of uninformed nodes shrinks with the
-    same constant, so one node in 100 is still uninformed ``tau ln(100)`` later::
+    The estimate starts from the formula above, with k = 100::
 
         D = tau(ln(N + 1) + ln(100))
 
@@ -369,7 +378,7 @@ class DisseminationTime:
     it declares the suspect failed.
 
     Measurements correct both terms: the mean age of the news shifts the first, and the spread of the ages scales the
-    second. They are kept in units of ``tau``, so that they stay valid when the cluster grows or the loss changes.
+    second. Both are kept in units of ``tau``, so that they stay valid when the cluster grows or the loss changes.
     """
 
     def __init__(self, interval: float, fanout: int) -> None:
@@ -401,7 +410,7 @@ class DisseminationTime:
         """Return D: the seconds after which all but one node in 100 are informed."""
         tau = time_constant(self._interval, self._fanout, one_way_loss)
         formula = tau * (math.log(n_members + 1) + _MOST)
-        # `tail` is the measured spread of the ages, relative to the spread that the formula predicts.
-        tail = math.sqrt(self._variance) / _DEVIATIONS
-        measured = tau * (math.log(n_members + 1) + self._shift + tail * _MOST)
+        # `spread` is the measured spread of the ages, relative to the spread that the formula predicts.
+        spread = math.sqrt(self._variance) / _DEVIATIONS
+        measured = tau * (math.log(n_members + 1) + self._shift + spread * _MOST)
         return min(max(measured, _LEAST_PART * formula), _MOST_PART * formula)

@@ -28,8 +28,24 @@ The rules of this file:
 * A QUIC stream has two halves, one for each direction. When one half is over and nothing will follow on the other half,
   the other half is reset, so that the stream leaves no state behind.
 
+The states of a temporary stream that the peer has opened::
+
+    state      recorded in           entered when
+    silent     _silent               the stream is open, but its first byte has not arrived
+    reading    _streams              the first byte has arrived
+    abandoned  _abandoned_streams    `expire_streams` finds the stream stalled; its late data is ignored
+    forgotten  nowhere               the peer ends or resets a silent stream, or a stream that is being read
+
+A stream that this side has opened is in ``_streams`` from :meth:`Session.expect` until it ends or is cancelled.
+
 The link does not report acknowledgements unless it is asked to. So wherever something has to wait for the peer, the
-session sets ``link.awaits_progress``, and the link then calls :meth:`Session.link_progress` once.
+session sets ``link.awaits_progress``, and the link then calls :meth:`Session.link_progress` once. Five things wait::
+
+    _unopened     callers of `with_stream`, until the peer allows another stream
+    _long         long messages, until QUIC has room for their next piece
+    senders       tasks of streaming calls, until less output is unacknowledged
+    _all_sent     tasks in `wait_sent`, until all output is acknowledged
+    _throughput   the measurement of a large message, until that message is acknowledged
 """
 
 from __future__ import annotations
@@ -160,7 +176,7 @@ class Session(ABC):
         """The messages that are so long that they are passed to QUIC in pieces; false while there are none."""
         self._throughput = Throughput()
         self._all_sent = trio.Event()
-        """Wakes :meth:`wait_sent`; it is only unset while a task has asked to be woken."""
+        """Starts out set. :meth:`wait_sent` replaces it with a fresh event, which :meth:`_report_all_sent` sets."""
         self._all_sent.set()
         self._unopened: deque[tuple[Callable[[int], None], bool]] = deque()
         """The ``(use, unidirectional)`` of each :meth:`with_stream` that waits until the peer allows another stream."""
@@ -368,7 +384,7 @@ class Session(ABC):
     @property
     def throughput(self) -> Throughput:
         """How fast the peer acknowledges output, as of now."""
-        # This comes first: `unsent_bytes` reads `link.buffered_bytes`, which brings `acknowledged_bytes` up to date.
+        # Read `unsent_bytes` first. It reads `link.buffered_bytes`, which brings `link.acknowledged_bytes` up to date.
         unsent = self.unsent_bytes if self._closed is None else 0
         self._throughput.update(self.link.acknowledged_bytes, unsent, self._pump.clock.current_time())
         return self._throughput
@@ -448,8 +464,8 @@ class Session(ABC):
             # complete would be counted twice.
             if reader.buffered_bytes != stream.counted:
                 self.count_partial(stream, reader.buffered_bytes)
-                # `count_partial` has set `since` to now. The link keeps this time for both of its sessions, whose
-                # `expire_streams` cancels no stream while the peer makes progress with any frame.
+                # Tell `expire_streams` that the peer is still sending. The time is stored on the link, because it
+                # counts for both sessions of the connection. `count_partial` has just set `stream.since` to now.
                 link.frame_grew_at = stream.since
             if stream.kind is _LANE:
                 self.on_lane(stream_id, stream, frames)
@@ -474,8 +490,8 @@ class Session(ABC):
             self._long.feed(link, others_wait=bool(self.senders), limit=self.senders.limit(link))
         self.senders.serve(link)
         self._report_all_sent()
-        # `is_busy` says that a transfer of `_time_transfer` is being timed. The first test is cheap. The second goes
-        # through the property, which counts the new acknowledgements, and may find that the transfer is complete.
+        # `is_busy` says that a large message is being timed. `_throughput` is cheap to read, but may be out of date.
+        # The property `throughput` first counts the new acknowledgements, which may complete the measurement.
         is_measuring = self._throughput.is_busy and self.throughput.is_busy
         # The link reports progress only once per request, so ask again while anything still waits.
         if is_measuring or self._unopened or self._long or self.senders or not self._all_sent.is_set():
@@ -524,12 +540,12 @@ class Session(ABC):
         self.on_closed(reason)
 
     def _meet_stream(self, stream_id: int, data: bytes, *, end: bool) -> InboundStream | None:
-        """Begin to read a stream that is not known; return None if there is nothing to read."""
+        """Handle data on a stream that is not in ``_streams``. Return the stream if it is new and has a first byte."""
         # The lowest bit of the id is 1 if the server has opened the stream, and `is_client` is 1 (True) on the client.
         # So the two are equal for a stream that the peer has opened, and differ for a stream of this side.
         is_own = stream_id & _OPENED_BY_SERVER != self.link.is_client
         if is_own:  # This side has cancelled and forgotten the stream, and the data was already on its way.
-            if end:  # A client waits for this news, which says that the handler of its cancelled call has ended.
+            if end:  # This tells a waiting client that the handler of its cancelled call has ended.
                 self.on_stream_reset(stream_id, None)
             return None
         if stream_id in self._abandoned_streams:  # `_abandon_stream` has already reported the end of this stream.
@@ -603,14 +619,14 @@ class Session(ABC):
         Nothing is cancelled while a frame grows on any stream of the connection: the peer sends long messages one after
         another, so the other streams may simply be waiting for their turn.
         """
-        before = trio.current_time() - timeout
-        if self._link is None or self._link.frame_grew_at >= before:
+        cutoff = trio.current_time() - timeout
+        if self._link is None or self._link.frame_grew_at >= cutoff:
             return
-        silent = [stream_id for stream_id, since in self._silent.items() if since < before]
+        silent = [stream_id for stream_id, since in self._silent.items() if since < cutoff]
         stuck = []
         for stream_id, stream in self._streams.items():
             is_opened_by_peer = stream_id & _OPENED_BY_SERVER == self.link.is_client  # See `_meet_stream`.
-            if is_opened_by_peer and stream.since < before and self.is_stuck(stream):
+            if is_opened_by_peer and stream.since < cutoff and self.is_stuck(stream):
                 stuck.append(stream_id)
         for stream_id in silent + stuck:
             self._abandon_stream(stream_id)
@@ -643,7 +659,7 @@ class Session(ABC):
         self.on_stream_reset(stream_id, stream)
 
     def is_stuck(self, stream: InboundStream) -> bool:
-        """Return whether a stream should have delivered more data by now."""
+        """Return whether a stream owes its first frame, or the rest of a frame. The caller checks for how long."""
         if stream.kind is StreamKind.CONTROL:
             return False
         # A temporary stream has no call until its first frame is complete. A lane may be empty for any length of time.
