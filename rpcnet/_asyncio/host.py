@@ -60,7 +60,7 @@ class _HostedTask(Generic[T]):
 
     def __init__(self, bridge: AsyncioBridge) -> None:
         self._bridge = bridge
-        self._sleeper = trio.lowlevel.current_task()
+        self._trio_task = trio.lowlevel.current_task()
         self._task: asyncio.Task[Outcome[T]] | None = None
         self._raise_cancel: Callable[[], object] | None = None
         """Trio's function that raises ``Cancelled``; None until the Trio task is cancelled."""
@@ -68,7 +68,10 @@ class _HostedTask(Generic[T]):
     @property
     def _is_awaited(self) -> bool:
         """Whether the Trio task still waits for the asyncio task: its state is *waiting* or *cancelled*."""
-        return self._raise_cancel is None or getattr(self._sleeper.custom_sleep_data, "on_done", None) == self._on_done
+        if self._raise_cancel is None:
+            return True
+        # The callback identifies the `AsyncioWait` that `abort` has stored.
+        return getattr(self._trio_task.custom_sleep_data, "on_done", None) == self._on_done
 
     def begin(self, function: Callable[[], Awaitable[T]], context: Context) -> None:
         """Create the asyncio task, in a callback of the loop."""
@@ -84,13 +87,13 @@ class _HostedTask(Generic[T]):
         if self._task is not None:
             self._bridge.cancel(self._task)  # A simulation's bridge defers this, to cancel in a reproducible order.
         # `abandoning.py` finds the asyncio task here, if it has to resume the Trio task by force.
-        self._sleeper.custom_sleep_data = AsyncioWait(self._task, self._on_done, raise_cancel)
+        self._trio_task.custom_sleep_data = AsyncioWait(self._task, self._on_done, raise_cancel)
         return trio.lowlevel.Abort.FAILED
 
     def _on_done(self, task: asyncio.Task[Outcome[T]]) -> None:
         self._task = None  # avoids a reference cycle: the task keeps its error, whose traceback leads here
         if self._is_awaited:
-            trio.lowlevel.reschedule(self._sleeper, _outcome_of(task, self._raise_cancel))
+            trio.lowlevel.reschedule(self._trio_task, _outcome_of(task, self._raise_cancel))
 
 
 async def _without_exit(function: Callable[[], Awaitable[T]]) -> Outcome[T]:

@@ -158,7 +158,7 @@ class ClusterCaller(HedgingCaller):
         "_balancing",
         "_compatibility",
         "_counts",
-        "_has_strategy",
+        "_has_custom_strategy",
         "_host",
         "_lane_limit",
         "_limit",
@@ -188,10 +188,10 @@ class ClusterCaller(HedgingCaller):
         self._owners = Owners()
         self._spill_over = threshold_in(balancing)
         """The threshold for spill-over that the strategy sets for all keys, if any. The base classes read it."""
-        self._has_strategy = balancing is not None
+        self._has_custom_strategy = balancing is not None
         """Whether the application has chosen the strategy."""
         self._strategy_uses_keys = getattr(balancing, "uses_keys", False)
-        self._warns_of_keys = self._has_strategy and not self._strategy_uses_keys
+        self._warns_of_keys = self._has_custom_strategy and not self._strategy_uses_keys
         """Whether :meth:`checked_key` still has to give its one warning."""
         self._limit = policy_or_none("limit", limit, LoadLimit)
         self._registry = host.registry
@@ -359,7 +359,7 @@ class ClusterCaller(HedgingCaller):
         key = target.keys.of(body)
         # If the application has set both the strategy and the stub's key (`target.key`), the strategy chooses even
         # without declaring `uses_keys`, because it may still read the key. `checked_key` warns about that.
-        if key is None or self._strategy_uses_keys or (self._has_strategy and target.key is not None):
+        if key is None or self._strategy_uses_keys or (self._has_custom_strategy and target.key is not None):
             return self._balancing.select(self.view_of(nodes, key))
         if self.watch.ejections.current:
             owner = self._owners.choose(self.view_of(nodes), key, NEVER)  # NEVER: without spilling over
@@ -455,7 +455,8 @@ class ClusterCaller(HedgingCaller):
             return peer  # this worker's own rule decides, when the call is sent
 
         # A new call may only look for a free slot if no older call is waiting for one.
-        if not (waiting.groups and waiting.has_backlog(target)):
+        has_older_calls = waiting.groups and waiting.has_backlog(target)
+        if not has_older_calls:
             if isinstance(slots, RemoteSlots):
                 if self._take(attempt, peer, slots):
                     return peer
@@ -553,7 +554,8 @@ class ClusterCaller(HedgingCaller):
     def _goes_back(self, attempt: Attempt[NodeInfo], peer: NodeInfo, error: StatusError) -> bool:
         """Return whether a call goes back to the queue after an error, without counting the attempt."""
         target = attempt.target
-        if attempt.state not in (_NEW, _BOUND):  # the call has had a slot, or has tried to take one
+        has_sought_slot = attempt.state not in (_NEW, _BOUND)  # The call has had a slot, or has tried to take one.
+        if has_sought_slot:
             self.waiting.note_work(target)  # If all workers vanish now, the wait for new workers counts from here.
             if isinstance(error, Returned):
                 # The node was full. Choose the node that the call asks first when it is back in the queue.

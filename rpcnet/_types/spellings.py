@@ -353,7 +353,7 @@ class Spellings:
             field = difference.field
             # A difference is only suspicious if no lookup of the field's alias explains it.
             if difference.was_sent and field in judge.respelled and field not in aliases.asked:
-                needed = judge.needed_for(difference)
+                right_run = judge.needed_for(difference)
                 is_lost = difference.first is ABSENT  # The run with aliases lacks the field.
                 if is_lost and _is_old_pydantic() and field in self._keys.ambiguous_names:
                     # Nothing is lost. The name is also another field's alias, and the run with names has read that one
@@ -361,7 +361,7 @@ class Spellings:
                     is_lost = False
                 # The run with names matters if it is right about the field, or if only it has the field and neither run
                 # is evidently right.
-                if needed is names or (needed is None and is_lost):
+                if right_run is names or (right_run is None and is_lost):
                     return False
         return True
 
@@ -430,11 +430,10 @@ class Spellings:
             if difference.is_extra and (_failed(aliases.outcome) or _failed(names.outcome)):
                 continue  # One of the results is from a probe, which does not have the right extra fields.
             # With `prefers_names`, the run with names is right wherever it has the value that was sent.
-            keeps_name_run = prefers_names and not differing_paths(difference.second, difference.sent)
-            # `needed` is the run that is right about this difference; None if that is not evident.
-            needed = names if keeps_name_run else judge.needed_for(difference)
-            if needed is not None:
-                candidates = [run for run in candidates if run is needed]
+            prefers_name_run = prefers_names and not differing_paths(difference.second, difference.sent)
+            right_run = names if prefers_name_run else judge.needed_for(difference)
+            if right_run is not None:
+                candidates = [run for run in candidates if run is right_run]
             elif difference.was_sent and not _failed(aliases.outcome) and difference.path not in unstable():
                 # A value of the caller depends on the spelling, and nothing explains why. (`unstable` repeats the run
                 # with aliases, so it can only be consulted if that run succeeds.)
@@ -502,7 +501,7 @@ class _Judge:
         # 2. The validators ask for the field in the run's spelling. For a derived field, any field counts.
         was_asked = [bool(run.asked) if is_derived else difference.field in run.asked for run in self._runs]
         # 3. The run's value is not the effect of a key that validators did not find; see `_missed_paths`.
-        has_seen = [can_confirm and difference.was_sent and difference.path not in paths for paths in self._missed]
+        no_key_missed = [can_confirm and difference.was_sent and difference.path not in paths for paths in self._missed]
         # 4. The run has changed the value that was sent, as a check would.
         has_changed = difference.changes() if difference.was_sent else (False, False)
 
@@ -516,7 +515,7 @@ class _Judge:
 
         # The strongest evidence that speaks for only one of the runs decides.
         aliases, names = self._runs
-        for for_aliases, for_names in (is_confirmed, was_asked, has_seen, has_changed):
+        for for_aliases, for_names in (is_confirmed, was_asked, no_key_missed, has_changed):
             if for_aliases != for_names:
                 return names if for_names else aliases
         return None

@@ -118,8 +118,8 @@ def _packer(
     same = same_classes(cls)  # For the generic pydantic model `Page[int]`, this has `Page`.
     is_validated = model.is_validated  # True for the classes of pydantic and msgspec.
     has_content = is_dict or is_validated  # Whether the fields are read with `model.content`, and not with getattr.
-    not_set = KeyError if has_content else AttributeError  # What reading a field raises if the field has no value.
-    arguments = [  # The fields that the constructor takes, apart from the delegated fields, which `finish` adds.
+    no_value_error = KeyError if has_content else AttributeError  # What reading a field raises if it has no value.
+    constructor_fields = [  # This leaves out the delegated fields, which `finish` adds.
         (field.name, field.may_be_absent, conversion.exact, conversion.pack)
         for field, conversion in members
         if field.argument is not None and not field.delegate
@@ -139,7 +139,7 @@ def _packer(
         # First come the fields that the constructor takes. A field only has `may_be_absent` in classes that have a
         # `content`, such as typed dicts, so `name in content` never meets None.
         packed = {}
-        for name, may_be_absent, exact, pack_field in arguments:
+        for name, may_be_absent, exact, pack_field in constructor_fields:
             if not may_be_absent or name in content:
                 try:
                     inner = content[name] if has_content else getattr(value, name)
@@ -150,7 +150,7 @@ def _packer(
                     # inner object (its path has a dot), or the conversion fails.
                     if coerce is None or "." in mismatch.path or not _repack(name, content, packed, coerce, pack_field):
                         raise mismatch.inside(f".{name}") from None
-                except not_set:
+                except no_value_error:
                     raise Mismatch("is not set", f".{name}") from None
 
         # The class computes the `derived` fields. If such a value is missing or does not match its annotation, it is
