@@ -13,14 +13,27 @@ Terms:
 
 * A *use* is a ``with`` block in which a handler uses a value, or waits for it. A value in use is never evicted.
 * A cache has ``max_items`` *places*. A value occupies one from the start of its load until it is freed.
-* An *entry* is the record of one value. It first *waits* for a place, is then *placed* and loads, is *open* while it
-  can be used, and finally *ends*. It is *settled* once its load has succeeded or failed.
 * A value whose uses overlap would never become unused. To make room, it is *paused*: new uses wait until it has been
-  closed and loaded again, or until the pause is given up. Meanwhile, its key has two entries, one open and one waiting.
+  closed and loaded again, or until the pause is given up and the value *resumes*.
 * A busy value is not paused during its *turn*, which begins when the value is opened or resumed. Nor is it paused while
   one of its uses is *stuck*, which means that the use has taken twice as long as any earlier use.
 * The load of one value may use another value and keep it open. When that load has ended, the first value is a *holder*
   of the second. A use is *active* unless it is the use of a holder, which does not end by itself.
+
+An *entry* is the record of one value. It goes through these states::
+
+    state      entered in    stored in    what marks the entry
+    waiting    _claim        _waiting
+    loading    _review       _placed      the event `placed` is set, and the task `_keep` starts
+    open       _stay_open    _placed      `is_open`; the event `settled` is set
+    paused     _pause        _placed      still `is_open`; `paused_for` is not empty, until the value resumes
+    ending     _end          _placed      `is_ending` instead of `is_open`; counted in `_n_ending`
+    closed     _keep         neither      `is_closed`
+
+An entry whose load fails goes from loading straight to ending. If an entry will never be open, ``_refuse`` sets both
+events to wake its uses. So an entry is *settled* once it is known whether its uses get a value or an error.
+
+While a value is paused or ending, new uses of its key join a second entry, which is waiting.
 
 The rules of this file:
 
@@ -104,13 +117,12 @@ class ValueCache:
         """Cancels the task of :meth:`_keep_reviewing`; None while that task does not run."""
         self._n_ending = 0
         """How many placed values are being closed, so that their places will soon be free."""
-        self._lacking = 0
-        """How many places were lacking at the last review."""
+        self._last_lacking = 0
+        """How many places were lacking when the values to pause were last chosen."""
         self._hits = self._loads = self._failures = self._evictions = 0
         self._load_seconds = 0.0
         self._may_have_remains = False
-        """Whether a slow load has crashed. It may have left half a model with reference cycles, so the next load first
-        collects garbage."""
+        """Set when a slow load has crashed, because it may have left half a model with reference cycles."""
         self._is_stopping = False
 
     def statistics(self) -> LoadedStatistics:
@@ -122,16 +134,16 @@ class ValueCache:
         return LoadedStatistics(*counts, self._load_seconds, len(self._placed), waiting)
 
     def room_seconds(self) -> float | None:
-        """Return for how many seconds the value that has been unused the longest has been unused.
+        """Return the longest time, in seconds, for which any value has now been unused.
 
-        That is infinity if a place is free, and None if all values are in use.
+        The result is infinity if a place is free, and None if all values are in use.
         """
         with self._lock:
             if len(self._placed) < self._loader.max_items:
                 return math.inf
+            # A value also counts as unused if only its holders use it, and they are unused too.
             unused = [entry for entry in list(self._placed.values()) if entry.is_open and not entry.active_uses()]
-            # A value counts as unused if only its holders use it, and they are unused too. It has then been unused
-            # since the latest use of the value or of any holder.
+            # Such a value has been unused since the latest use of the value itself or of any holder.
             used_at = [max(member.used_at for member in entry.with_holders()) for entry in unused]
         return self._owner.now() - min(used_at) if used_at else None
 
@@ -165,12 +177,16 @@ class ValueCache:
     def _claim(self, key: Hashable, start: Callable[[], Any]) -> Use:
         """Begin a use of a key's value. If that value cannot be used now, the use joins an entry that waits."""
         call = served_call.get()
-        loading = _own_entry.get()  # the value whose load makes this use, and which may so become a holder
-        if loading is not None and (loading.settled.is_set() or loading.cache not in self._owner.caches):
-            loading = None  # the current code is not loading a value of this node
+        # If the load of a value of this node makes the use, that value may become a holder. The use then records it.
+        loading = _own_entry.get()
+        if loading is not None:
+            is_loading_here = not loading.settled.is_set() and loading.cache in self._owner.caches
+            if not is_loading_here:
+                loading = None
         with self._lock:
             entry = self._placed.get(key)
             # The use must wait if the key has no place, if its value is being closed, or if its value is paused.
+            # But code that the pause itself is waiting for may go on, since it would otherwise deadlock.
             if entry is None or entry.is_ending or (entry.paused_for and not self._is_awaited(call)):
                 entry = self._waiting.setdefault(key, Entry(self, key, start))
             use = Use(entry, call, loading, self._owner.now())
@@ -201,11 +217,12 @@ class ValueCache:
             if entry.is_open:
                 self._placed.move_to_end(entry.key)
                 entry.used_at = self._owner.now()
-                # `longest_use` is the measure for stuck uses. The use of a holder is left out, because it lasts as long
-                # as the holder is open. Only the time within the current turn counts, so that one stuck use does not
-                # prolong the next pause.
+                # Update `longest_use`, the measure for stuck uses. The use of a holder is left out, because it lasts as
+                # long as the holder is open.
                 if use.holder is None:
-                    entry.longest_use = max(entry.longest_use, entry.used_at - max(use.begun, entry.turn_begun))
+                    # Only the time within the current turn counts, so that a stuck use does not prolong the next pause.
+                    seconds_in_turn = entry.used_at - max(use.begun, entry.turn_begun)
+                    entry.longest_use = max(entry.longest_use, seconds_in_turn)
             entry.drop_reported_error()  # The last use of a failed load frees the error and its traceback.
         if is_unused:
             with suppress(trio.RunFinishedError):  # the thread was abandoned
@@ -251,14 +268,15 @@ class ValueCache:
 
     # --- places
 
-    def _review(self, *, is_due: bool = False) -> None:
+    def _review(self, *, must_choose_again: bool = False) -> None:
         """*Review* the places: give the free ones to waiting keys, and make room for the other keys.
 
-        With ``is_due``, the values to pause are chosen again even if as many places are lacking as before.
+        Args:
+            must_choose_again: choose the values to pause again, even if as many places are lacking as before.
         """
         with self._lock:
-            # Drop the keys that no caller waits for any more, and give the free places to the others. A key whose old
-            # value is still placed keeps waiting until that value has been closed or resumed.
+            # 1. Drop the keys that no caller waits for any more, and give the free places to the others. A key whose
+            # old value is still placed keeps waiting until that value has been closed or resumed.
             for key, entry in list(self._waiting.items()):
                 if self._is_stopping or not entry.uses:
                     del self._waiting[key]
@@ -268,22 +286,25 @@ class ValueCache:
                     entry.placed.set()
                     self._owner.start_task(partial(self._keep, entry), self.name)
 
-            # Close unused values while places are lacking. A node that stops closes all of them.
-            # A waiting key lacks a place, unless it only waits because its own open value is paused. The values that
-            # are being closed are subtracted, because their places will soon be free. For example, a key that waits for
-            # its own old value to be closed is counted once and subtracted once, so no other value is closed for it.
-            lacking = sum(not self._is_open(key) for key in self._waiting) - self._n_ending
+            # 2. Count the places that are lacking. A key that only waits because its own open value is paused needs no
+            # further place. Any other waiting key needs one, and each value that is being closed will free one. So a
+            # key that waits for its own old value to be closed adds nothing, and no other value is closed for it.
+            needed = sum(not self._is_open(key) for key in self._waiting)
+            lacking = needed - self._n_ending  # This is negative if more places will be freed than are needed.
+
+            # 3. Close unused values while places are lacking. A node that stops closes all unused values.
             if lacking > 0 or self._is_stopping:
                 for entry in list(self._placed.values()):
                     if (lacking > 0 or self._is_stopping) and self.evict(entry):
                         lacking -= 1
 
-            # Pause one busy value for each place that is still lacking, or resume the paused values if none is. The
-            # choice reads all uses, so it is only repeated with `is_due`, or when `lacking` has changed.
-            if is_due or max(lacking, 0) != self._lacking:
-                self._lacking = max(lacking, 0)
-                self._pause(choose_to_pause(list(self._placed.values()), self._lacking, self._owner.now()))
-        # Keep reviewing for as long as places are lacking.
+            # 4. Pause one busy value for each place that is still lacking, and resume the other paused values. The
+            # choice reads all uses, so it is not repeated at every review.
+            if must_choose_again or max(lacking, 0) != self._last_lacking:
+                self._last_lacking = max(lacking, 0)
+                self._pause(choose_to_pause(list(self._placed.values()), self._last_lacking, self._owner.now()))
+
+        # 5. Keep reviewing for as long as places are lacking.
         if lacking > 0 and self._reviewing is None:
             self._reviewing = trio.CancelScope()
             self._owner.start_task(partial(self._keep_reviewing, self._reviewing), self.name)
@@ -299,7 +320,7 @@ class ValueCache:
         with scope:
             while True:
                 await trio.sleep(_REVIEW_INTERVAL)
-                self._review(is_due=True)
+                self._review(must_choose_again=True)
 
     def _pause(self, entries: list[Entry]) -> None:
         """Pause these values, and close those that are unused. Resume the values that are no longer to be paused."""
@@ -382,7 +403,7 @@ class ValueCache:
         _own_entry.set(entry)
         try:
             with entry.scope:
-                if self._may_have_remains:
+                if self._may_have_remains:  # Free the remains of the crashed load before the next load begins.
                     self._may_have_remains = False
                     await self._owner.collector.collect(SLOW_LOAD)  # This argument forces a collection.
                     begun = trio.current_time()
@@ -417,8 +438,9 @@ class ValueCache:
     def _note_error(self, entry: Entry, error: BaseException) -> None:
         """Store an error of the load for the waiting calls, or log it if the value was open already.
 
-        An error of the loading method is caught and passed to this function in the thread or task that has raised it.
-        If it propagated into Trio, it would become part of a reference cycle. :meth:`_keep` passes all other errors.
+        The thread or task that runs the loading method catches that method's errors, and calls this function itself.
+        If such an error propagated into Trio, it would become part of a reference cycle. :meth:`_keep` calls this
+        function for all other errors.
         """
         if entry.settled.is_set():
             log.error("%s failed after its value was open", self.name, exc_info=error)
@@ -427,7 +449,14 @@ class ValueCache:
             entry.traceback = entry.error.__traceback__
 
     async def _open_and_close(self, entry: Entry, stay_open: Callable[[], Awaitable[None]]) -> None:
-        """Run the loading method in a thread, in asyncio or in Trio, and await ``stay_open`` while the value exists."""
+        """Load a value, await ``stay_open``, and close the value.
+
+        ``stay_open`` always runs in Trio. Where the loading method runs depends on its kind:
+
+        * A plain function runs in a thread, which ends as soon as the function has returned the value.
+        * A plain generator runs in a thread, which blocks during ``stay_open``, and then closes the generator.
+        * An async method runs in the current task, or in an asyncio task if its service uses asyncio.
+        """
         loader = self._loader
 
         async def in_task(stay: Callable[[], Awaitable[None]]) -> None:
@@ -450,13 +479,13 @@ class ValueCache:
         def run_generator(portal: Portal) -> None:
             manager = loader.manager(entry.start)
             entry.value = manager.__enter__()
-            # Assume for now that the generator will be abandoned, and let the entry keep it from being finalized. The
-            # `finally` below undoes this in the usual case.
+            # A handler's thread may outlive its node, and go on using the value. For that case, the entry keeps the
+            # generator alive, so that the garbage collector does not close it.
             entry.abandoned = manager
             try:
                 portal.run(stay_open)  # This thread blocks until the value is to be closed.
             finally:
-                # Uses only remain if the node has abandoned their threads. The generator then stays open for them.
+                # Normally, no use is left. Otherwise the generator stays open for the threads that outlive the node.
                 if not entry.uses:
                     entry.abandoned = None
                     manager.__exit__(None, None, None)
