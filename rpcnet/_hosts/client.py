@@ -9,7 +9,15 @@ is a call of those workers. With ``hosts=["m1", "m2"]``, this happens:
 3. The client connects to that node, and adds it to its *registry*, the list of the nodes that it can call.
 4. If m1 is lost, its calls fail, and its task starts a new session.
 
-``roster.py`` shows the states of a host. An executor passes a *roster*, in which it can read these states.
+A host has one of these states. An executor passes a *roster* (``roster.py``), in which it can read them::
+
+    state         set by             when                                                  do jobs wait for the host?
+    STARTING      start_more         the client begins to open                             yes
+    LEFT_OUT      _lose              the first start has failed                            no
+    RUNNING       _update            its node has sent a report                            yes
+    RESTARTING    _lose              a running host is lost                                yes
+    LOST          _check_patience    it is still away at `expected_until`, and has not     no
+                                     greeted; its task goes on restarting it
 
 The rules of this file:
 
@@ -218,9 +226,9 @@ class _Record:
     expected_until: float = 0.0
     """Until when jobs wait for the host after it was lost."""
     node: NodeEntry | None = None
-    """The latest record of its node; None if the host has never started."""
+    """The latest record of its node. It stays when the host is lost, so None means that the host has never started."""
     problem: str = ""
-    """Why the host does not run, as the rest of a sentence that begins with its name."""
+    """Why the host does not run, as the rest of a sentence that begins with its name; empty unless it has failed."""
     directory: str | None = None
     """The temporary directory of its last run, which the next run cleans up."""
     versions: dict[str, object] = attrs.field(factory=dict)
@@ -247,7 +255,7 @@ class _Hosts(ClientPorts):
     _changes: trio.lowlevel.ParkingLot = attrs.field(factory=trio.lowlevel.ParkingLot)
     """Where :meth:`enter` waits for a host to change its state."""
     _is_open: bool = False
-    """Whether :meth:`enter` has finished. It reports the starts until then, and ``_move`` reports the later ones."""
+    """Whether :meth:`enter` has finished, which reports on all first starts so far. ``_move`` reports on later ones."""
     _followed: FollowedCluster = attrs.field(factory=FollowedCluster)
     """The merged records of the nodes of all hosts."""
     _logins: trio.Semaphore = attrs.field(factory=lambda: trio.Semaphore(_CONCURRENT_LOGINS))
@@ -291,7 +299,10 @@ class _Hosts(ClientPorts):
             await self._changes.park()
 
     def _awaited(self) -> list[_Record]:
-        """Return the starting hosts that keep the client from opening."""
+        """Return the starting hosts that keep the client from opening.
+
+        These are the hosts with ``wait=True``. If none of them is starting, the client still needs one started host.
+        """
         starting = [host for host in self._records if host.state is HostState.STARTING]
         needed = [host for host in starting if self.plan.hosts[host.name].wait]
         if needed or any(host.node is not None for host in self._records):
@@ -363,8 +374,8 @@ class _Hosts(ClientPorts):
         while True:
             began = trio.current_time()
             await self._run_once(host)
-            # The timer that `_lose` has set spares a host that is just starting its node. That start may have failed
-            # now, and the timer does not fire twice, so repeat its check.
+            # A timer calls `_check_patience` only once, at `expected_until`, and spares a host that has greeted. The
+            # run that has just ended may have been spared in that way, so check again.
             self._check_patience(host)
             if host.node is None:
                 return  # It has never started, so it is left out.
@@ -374,7 +385,10 @@ class _Hosts(ClientPorts):
             pause = min(2 * pause, _LONGEST_PAUSE)
 
     async def _run_once(self, host: _Record) -> None:
-        """Start the command of a host, and serve it until the host is lost."""
+        """Run one session of a host, until the host is lost.
+
+        ``Session.run`` and :meth:`_follow` run side by side. Either task reports the loss by raising ``HostLost``.
+        """
         session = Session(self.plan, host.name, self.port, host.directory)
         try:
             with ExitStack() as login:
@@ -409,8 +423,9 @@ class _Hosts(ClientPorts):
             try:
                 async with cluster.watch() as reports:
                     async for report in reports:
-                        # The first report shows that the connection works. Only now send the mirrored files, because
-                        # that may take long, and without pings on the connection the host would seem silent meanwhile.
+                        # Send the *mirrored* files, the script's files of which hosts keep copies. That may take long,
+                        # and only the pings keep the host from seeming silent meanwhile. So the transfer waits for the
+                        # first report, which shows that the connection for the pings works.
                         await session.join_mirror()
                         for node in report.nodes:
                             if node.name == host.name:
@@ -446,24 +461,31 @@ class _Hosts(ClientPorts):
         self._move(host, HostState.RUNNING)
 
     def _check_patience(self, host: _Record) -> None:
-        """Mark a restarting host as lost when jobs have waited long enough.
+        """Move a host from ``RESTARTING`` to ``LOST`` if jobs have waited long enough for it.
 
-        A host that has greeted is spared, because it is already *setting up*: preparing and starting its node.
+        A host that has greeted is spared, because it is already preparing and starting its node.
         """
         has_answered = host.session is not None and host.session.has_greeted
         if host.state is HostState.RESTARTING and trio.current_time() >= host.expected_until and not has_answered:
             self._move(host, HostState.LOST)
 
     def _lose(self, host: _Record, problem: str) -> None:
-        """Record that a host has failed, and end the calls that were running on it."""
-        before = host.problem
+        """Record that a session has failed.
+
+        There are three cases:
+
+        * The host has never started. It is left out.
+        * The host was running. Its calls fail, and jobs begin to wait for its restart.
+        * The host was already away, so a restart has failed. Only its problem changes.
+        """
+        previous_problem = host.problem
         host.problem = problem
         if host.node is None:
             self._move(host, HostState.LEFT_OUT)
             return
-        if problem != before:  # A restart that fails in the same way is not logged again.
+        if problem != previous_problem:  # A restart that fails in the same way is not logged again.
             log.warning("a host is lost, and will be started again: %s", host.described)
-        if host.state is HostState.RUNNING:  # Otherwise only a restart has failed, and the rest was done at the loss.
+        if host.state is HostState.RUNNING:
             patience = max(waiting.OUTAGE_TIMEOUT, *(settings.start_timeout for settings in self.plan.hosts.values()))
             host.expected_until = trio.current_time() + patience
             self.endpoint.expiries.add(host.expected_until, functools.partial(self._check_patience, host))

@@ -6,24 +6,36 @@ that task then fails, the new file may be incomplete, and the old one would be g
 input, and fail before it has written its output.
 
 So each change is *on trial* until the chunks that were running on its host have ended, and their files are back.
-Meanwhile the old version is *pending*: it waits in a separate directory (``aside.py``)::
+Meanwhile the old version is *pending*: it waits in a separate directory (``aside.py``). An old version goes through
+these steps:
 
-    on trial -- all those chunks end well --> released -- the new files are flushed --> the old version is deleted
-        |                                                                   (kept, if its name was deleted)
-        +-- one fails, or the host is lost --> the old version is kept, and a retry may replace the new version
+1. ``add`` puts it on trial, in ``_trials``.
+2. If one of those chunks fails or the host is lost, ``_save`` keeps the old version for good, and a retry may replace
+   the new version. The remaining steps do not happen.
+3. If all those chunks end well, ``confirm`` *releases* the old version, which moves it to ``_released``.
+4. ``flush`` writes the new files to the disk. Only then does ``_give_up`` delete the old version.
 
-A deleted file is always kept, because a deletion by a task looks the same as a deletion by somebody who cleans the
-host's cache. The exception is a *scratch file*, which one task has both created and deleted. For example, a task writes
-``step1.ckpt``, which comes back with the result of another chunk. The task then writes ``step2.ckpt``, and deletes
-``step1.ckpt``. The script's copy of ``step1.ckpt`` is pending only while files of that host have yet to come back.
+There are two special cases for a file that a task has deleted:
 
-A *name* is the path of a file on the script's machine. A *stamp* is a summary of a file's ``stat``, and a *digest* is a
-hash of its content. A *round* lasts from the first task of an idle executor to its last result. A host that shares the
-script's disk works *in place*.
+* Step 4 keeps the file, because a deletion by a task looks the same as a deletion by somebody who cleans the host's
+  cache.
+* A *scratch file*, which one task has both created and deleted, is not kept. For example, a task writes ``step1.ckpt``,
+  which comes back with the result of another chunk. The task then writes ``step2.ckpt``, and deletes ``step1.ckpt``.
+  The script's copy of ``step1.ckpt`` is pending only while files of that host have yet to come back. It waits in
+  ``_scratch``, so ``hold_scratch`` and ``release_scratch`` take the place of steps 1 and 3.
 
-An ``Origin`` says why a version may be incomplete. It is an integer, and a higher value deserves less trust. The lowest
-is ``FINISHED``: nothing has failed. ``INTERRUPTED`` means that a task on the host was lost or has timed out. The still
-higher ``REPEATED`` means that a failed task has changed this very file, and will run again.
+Terms:
+
+* A *name* is the path of a file on the script's machine.
+* A *stamp* is a summary of a file's ``stat``, and a *digest* is a hash of its content.
+* A *round* lasts from the first task of an idle executor to its last result.
+* A host that shares the script's disk works *in place*.
+* The *origin* of a version says why it may be incomplete. ``Origin`` is an integer, so ``max`` returns the origin that
+  deserves the least trust. These are the values that this file names, in ascending order::
+
+      FINISHED       nothing has failed
+      INTERRUPTED    a task on the host was lost, or has timed out
+      REPEATED       a failed task has changed this very file, and will run again
 """
 
 from __future__ import annotations
@@ -106,13 +118,13 @@ class Ledger:
         self._fetched: dict[str, Fetched] = {}
         """The latest change that was taken from a host, by name."""
         self._arriving: set[str] = set()
-        """The new files that are getting their names right now; see :meth:`arriving`."""
+        """The names at which fetched files are being put right now; see :meth:`arriving`."""
         self._unforwarded: dict[str, int] = {}
         """The fetched names that have not been *forwarded* to the other hosts, with their moments, the oldest first."""
         self._arrived: dict[tuple[str, int], str] = {}
         """The paths that have arrived in this round, by what a rename preserves: digest and modification time."""
         self._trials: dict[Remote, dict[frozenset[str], _Trial]] = {}
-        """By host, and then by the set of chunks that a trial waits for, the oldest trial first."""
+        """The open trials, as ``_trials[host][awaited chunks][name] = old versions``. The oldest trial comes first."""
         self._scratch: dict[Remote, list[Held]] = {}
         """The pending scratch files, by host."""
         self._released: list[Held] = []
@@ -131,16 +143,21 @@ class Ledger:
     # --- what has come back
 
     def fetched(self, name: str, stamp: Stamp | None) -> Fetched | None:
-        """Return the change that has brought the script's file, given its stamp; None if the file is the script's own.
+        """Return how a file has come from a host; None if the file is the script's own.
 
-        A fetched file that the script has changed since counts as the script's own.
+        ``stamp`` is the file's current stamp. If that differs from the recorded stamp, the script has changed the file
+        since it was fetched, and the file counts as the script's own.
         """
         fetched = self._fetched.get(name)
         return fetched if fetched is not None and fetched.stamp == stamp else None
 
     @contextlib.contextmanager
     def arriving(self, name: str) -> Iterator[None]:
-        """Mark a fetched file while it gets its name. Until :meth:`add`, it would look like a file of the script."""
+        """Mark a name during the block that puts a fetched file there.
+
+        The file appears on the disk before :meth:`add` records it. Without the mark, another thread would take it for
+        a file of the script's own meanwhile.
+        """
         self._arriving.add(name)
         try:
             yield
@@ -152,7 +169,7 @@ class Ledger:
         return name in self._arriving and name not in self._fetched
 
     def add(self, name: str, fetched: Fetched, running: frozenset[str], held: Held | None) -> None:
-        """Put a change on trial that the script has just taken.
+        """Record a change that the script has just taken from a host, and put the change on trial.
 
         Args:
             name: the changed name.
@@ -249,7 +266,7 @@ class Ledger:
             self._scratch.setdefault(remote, []).append(held)
 
     def release_scratch(self, remote: Remote, *, except_for: list[Held]) -> None:
-        """Release the pending scratch files of a host, except for the newest ones, which the caller has just held."""
+        """Release the pending scratch files of a host. ``except_for`` has the newest copies, which stay pending."""
         with self._lock:
             self._released += set(self._scratch.pop(remote, [])).difference(except_for)
             if except_for:
@@ -298,7 +315,7 @@ class Ledger:
         """Write the fetched files to the disk. Only then is it safe to delete the released old versions.
 
         Raises:
-            OSError: the disk has failed. Nothing is given up.
+            OSError: the disk has failed. No old version has been deleted.
         """
         with self._flushing:
             with self._lock:
@@ -318,10 +335,10 @@ class Ledger:
 
     def _give_up(self, held: Held) -> None:
         """Delete a released version. If a task has deleted its name, and not merely renamed it, keep it instead."""
-        # A renamed file has come back under another name, its `twin`, with the same content and modification time. If
-        # no such file has arrived, `twin` is the old name itself.
-        twin = self._arrived.get((held.digest, held.stamp.modified), held.name)
-        is_renamed = twin != held.name and os.path.lexists(twin)
+        # A rename looks like a deletion, plus the arrival of a file with the same content and modification time. If no
+        # such file has arrived, the name counts as unchanged.
+        new_name = self._arrived.get((held.digest, held.stamp.modified), held.name)
+        is_renamed = new_name != held.name and os.path.lexists(new_name)
         if held.is_deleted and not is_renamed:
             self.aside.keep(held.path, held.name, "deleted")
             self._deleted_in.add(self._project.shown(directory_of(held.path)))
