@@ -21,8 +21,14 @@ The rules for reading:
 
 The rules for writing:
 
-* While the pump is busy, output waits for ``finish``. At other times, the first write wakes the flusher, which sends
-  everything that has been written by the time it runs.
+* Output waits in two places: in the sessions (``_writers``), and then in QUIC (``_quic_dirty``). A *flush* moves it
+  from the sessions to QUIC, and from QUIC to the socket.
+* Who flushes, and when::
+
+    the pump is not busy                  the flusher, which the first write wakes
+    busy, and a session has written       `finish` itself
+    busy, and only QUIC has output        the flusher, which `finish` wakes
+    busy, and `expect_writers` is called  the flusher, which `finish` wakes and tells to wait one more turn
 
 Other rules:
 
@@ -186,13 +192,19 @@ class PortPump(Corkable):
         self._read = 0  # This and the next two are counters for `statistics`.
         self._dropped = 0
         self._flushes = 0
-        self._reader_taken = False  # This and the next attribute are the state of the reading role; see `take_reading`.
-        self._parked_reader: trio.lowlevel.Task | None = None
+        # The reading role goes through these states, as 1 -> 2 -> 1 or as 1 -> 2 -> 3 -> 1:
+        #
+        #   state                                           _offering_reader  _role_is_taken  ended by
+        #   1. the pump's own reader reads                  None              False           the end of a burst
+        #   2. that reader offers the role, in `on_calls`   its task          False           `take_reading`, or return
+        #   3. another task reads, and that reader sleeps   its task          True            `release_reading`
+        self._role_is_taken = False
+        self._offering_reader: trio.lowlevel.Task | None = None
         self._parked_flusher: trio.lowlevel.Task | None = None  # The flusher, while it sleeps.
         self._expects_writers = False
-        """A request to :meth:`finish`: leave the next flush to the flusher; see :meth:`expect_writers`."""
-        self._waits_for_writers = False
-        """The same request after :meth:`finish` has passed it on to the flusher: wait one more turn, then flush."""
+        """Set by :meth:`expect_writers`. The next :meth:`finish` clears it, and sets ``_flusher_must_wait``."""
+        self._flusher_must_wait = False
+        """Whether the flusher is to wait one more turn before its next flush. The flusher clears it."""
         self._timer: DeadlineTimer | HostedPort = DeadlineTimer(quic.next_timer, self._on_timer)
         self._hosted: HostedPort | None = None
         self._serving = trio.CancelScope()  # Surrounds the tasks that serve the current socket; `rebind` cancels it.
@@ -267,7 +279,12 @@ class PortPump(Corkable):
         if loop is None or not isinstance(port, WatchablePort):
             return None
         hosted = HostedPort(
-            loop, port, read=self._read_in_host, flush=self._flush_any, due=self._quic.next_timer, fire=self._on_timer
+            loop,
+            port,
+            read=self._read_in_host,
+            flush=self._flush_if_needed,
+            due=self._quic.next_timer,
+            fire=self._on_timer,
         )
         return hosted if hosted.start(is_asyncio=not isinstance(loop, CallbackLoop)) else None
 
@@ -327,15 +344,11 @@ class PortPump(Corkable):
         self.read_burst()
 
     def finish(self) -> None:
-        """Stop being busy, and send what was written meanwhile.
-
-        Usually the flush happens here. After :meth:`expect_writers`, it is handed over to the flusher instead: this
-        method turns ``_expects_writers`` into ``_waits_for_writers``, which makes the flusher wait one more turn.
-        """
+        """Stop being busy, and send what was written meanwhile, or leave that to the flusher."""
         self.busy = False
         if self._expects_writers:
             self._expects_writers = False
-            self._waits_for_writers = True
+            self._flusher_must_wait = True
             self._wake_flusher()
         elif self._writers:
             self.flush()
@@ -426,23 +439,20 @@ class PortPump(Corkable):
     def take_reading(self) -> bool:
         """Try to take the reading role, and return whether that succeeded. Only its holder may call ``wait_and_read``.
 
-        The role goes through these states, as 1 -> 2 -> 1 or as 1 -> 2 -> 3 -> 1. It can only be taken in state 2.
-
-        1. The pump's own reader has the role: ``_parked_reader`` is None.
-        2. That reader offers the role, while it calls ``on_calls``: ``_parked_reader`` is its task.
-        3. Another task has the role: ``_reader_taken`` is True too. The reader sleeps until :meth:`release_reading`.
+        The role can only be taken while the pump's own reader offers it, which it does during its call of ``on_calls``.
+        That reader then sleeps until :meth:`release_reading`.
         """
-        if self._reader_taken or self._parked_reader is None:
+        if self._role_is_taken or self._offering_reader is None:
             return False
-        self._reader_taken = True
+        self._role_is_taken = True
         return True
 
     def release_reading(self) -> None:
         """Return the reading role to the pump's own reader."""
-        self._reader_taken = False
-        if self._parked_reader is not None:
-            task = self._parked_reader
-            self._parked_reader = None
+        self._role_is_taken = False
+        if self._offering_reader is not None:
+            task = self._offering_reader
+            self._offering_reader = None
             reschedule(task)
 
     @enable_ki_protection
@@ -455,18 +465,16 @@ class PortPump(Corkable):
                 # out with a later flush.
                 self.finish()
                 if self.on_calls is not None:
-                    # `on_calls` may call `take_reading`, which succeeds only while this attribute is set. If it does,
-                    # this task sleeps until `release_reading`.
-                    self._parked_reader = current_task()
+                    self._offering_reader = current_task()  # Offer the role: `on_calls` may call `take_reading`.
                     self.on_calls()
-                    if self._reader_taken:
-                        await wait_task_rescheduled(self._abort_reader)
-                    self._parked_reader = None
+                    if self._role_is_taken:
+                        await wait_task_rescheduled(self._abort_reader)  # until `release_reading`
+                    self._offering_reader = None
         finally:
             self.busy = False
 
     def _abort_reader(self, _: RaiseCancelT) -> Abort:
-        self._parked_reader = None  # Trio is waking the task, so `release_reading` must not wake it a second time.
+        self._offering_reader = None  # Trio is waking the task, so `release_reading` must not wake it a second time.
         return Abort.SUCCEEDED
 
     # --- writing
@@ -555,7 +563,7 @@ class PortPump(Corkable):
         elif self._hosted is not None:
             self._hosted.flush_soon()
 
-    def _flush_any(self) -> None:
+    def _flush_if_needed(self) -> None:
         if self.has_output:
             self.flush()
 
@@ -567,11 +575,11 @@ class PortPump(Corkable):
             if not self.has_output:
                 self._parked_flusher = current_task()
                 await wait_task_rescheduled(self._abort_flusher)
-            if self._waits_for_writers:  # Give the tasks that were just woken one turn to write; see `finish`.
-                self._waits_for_writers = False
+            if self._flusher_must_wait:  # Give the tasks that were just woken one turn to write; see `finish`.
+                self._flusher_must_wait = False
                 if self.has_output:  # otherwise, a writer has flushed already
                     await trio.lowlevel.checkpoint()
-            self._flush_any()
+            self._flush_if_needed()
 
     def _abort_flusher(self, _: RaiseCancelT) -> Abort:
         self._parked_flusher = None
@@ -580,4 +588,4 @@ class PortPump(Corkable):
     def _on_timer(self, now: float) -> None:
         self.now = now
         self._quic.on_timer(now)
-        self._flush_any()
+        self._flush_if_needed()

@@ -91,9 +91,11 @@ def without_opaque(annotation: Any, is_opaque: Callable[[Any], bool], aliases: t
         value = without_alias(annotation)
         rest = without_opaque(value, is_opaque, (*aliases, annotation))
         return annotation if rest is value else rest  # Keep the alias itself unless something was removed.
+
+    # Decide which arguments of the annotation to search.
     if origin is Annotated:
-        # With a serializer, pydantic can write the type, whatever it is, so there is nothing to search. Otherwise only
-        # the first argument is searched, because the other arguments are metadata.
+        # The arguments are the type and its metadata. If the metadata has a serializer, pydantic can write any type, so
+        # nothing is searched, and the annotation stays as it is. Otherwise the type is searched.
         arguments = () if has_serializer(arguments[1:]) else arguments[:1]
     # The origin of `A | B` is the class `UnionType`, which `is_opaque` would take for a class that cannot be sent.
     elif origin is not types.UnionType and is_opaque(annotation):
@@ -109,7 +111,7 @@ def without_opaque(annotation: Any, is_opaque: Callable[[Any], bool], aliases: t
     kept = tuple(argument for argument in inner if argument is not OPAQUE)
     if origin in (typing.Union, types.UnionType):
         return typing.Union[kept] if kept else OPAQUE  # noqa: UP007 - computed
-    if len(kept) < len(inner):
+    if len(kept) < len(inner):  # A container has lost an argument.
         return OPAQUE
     if origin is Annotated:
         return Annotated[kept[0], *annotation.__metadata__]
@@ -154,13 +156,15 @@ def serializes_field(cls: Any, name: str) -> bool:
 def serializes_types(cls: Any, name: str, kinds: list[type], hints: list[Any]) -> bool:
     """Return whether a pydantic class may have its own way to write some types that occur in a field.
 
-    This is asked about a field that rpcnet could convert itself. Unlike :func:`serializes_field`, it also finds
-    serializers deep inside the annotation, and it only counts ``json_encoders`` for the given types.
+    A field that rpcnet could convert itself is delegated anyway if the class has its own serializer for a type that
+    rpcnet 0.4.0 could not send, because that version delegates the field. This function looks for such a serializer.
+    Unlike :func:`serializes_field`, it also searches deep inside the annotation, and it only counts ``json_encoders``
+    for the given types.
 
     Args:
         cls: the class.
         name: the name of the field.
-        kinds: the types.
+        kinds: the types in the field that 0.4.0 could not send.
         hints: the annotations of the fields of the plain classes inside the field, which may have serializers too.
     """
     hints = [cls.__pydantic_fields__[name].rebuild_annotation(), *hints]
@@ -202,33 +206,37 @@ def delegated(cls: Any, field: Field) -> Field:
         return field
 
     by_alias = getattr(cls, "__pydantic_custom_init__", False)  # A class with its own `__init__` only reads aliases.
-    # Usually the adapter writes the field's value alone. But a `@field_serializer` only runs when the serializer of the
-    # whole class does (`by_class`). That serializer returns a dict of fields, except for a RootModel (`is_in_dict`).
-    by_class = _has_field_serializer(cls, name)
-    is_in_dict = by_class and not is_root_model(cls)
+    # A `@field_serializer` only runs as part of the serializer of the whole class. So `dump` has three cases:
+    #
+    #   the field has                            serializer of   is given      returns
+    #   no `@field_serializer`                   the adapter     the value     the data
+    #   a `@field_serializer` in a RootModel     the class       the object    the data
+    #   a `@field_serializer` in other classes   the class       the object    {name: the data}
+    uses_class = _has_field_serializer(cls, name)
+    returns_dict = uses_class and not is_root_model(cls)
     read = field_reader(cls)
     kinds = {part["type"] for part in parts}
-    # `is_custom` says that a serializer of the application may write the value, or that pydantic may mask it. Normally
-    # `dump` rejects any iterator, because pydantic would use it up. But a serializer may write, say, only the name of
-    # an open file. So with `is_custom`, only Python's own iterators, such as generators, are rejected.
-    is_custom = serializes_field(cls, name) or CoreSchema(adapter.core_schema).may_hide(adapter.core_schema)
+    # Normally `dump` rejects any iterator, because pydantic would use it up. But a serializer of the application may
+    # write, say, only the name of an open file. So if such a serializer may write the value, or pydantic may mask the
+    # value, `dump` only rejects Python's own iterators, such as generators.
+    has_custom_output = serializes_field(cls, name) or CoreSchema(adapter.core_schema).may_hide(adapter.core_schema)
 
     def dump(owner: Any, *, exclude_unset: bool) -> Any:
         """At the sender, return the JSON data for this field of the object ``owner``."""
         value = read(owner, name)
-        if has_raw_iterator(value, has_serializer=is_custom):
+        if has_raw_iterator(value, has_serializer=has_custom_output):
             raise ValueError("it has a generator or another iterator; assign a list")
-        serializer = cls.__pydantic_serializer__ if by_class else adapter.serializer
+        serializer = cls.__pydantic_serializer__ if uses_class else adapter.serializer
         data = serializer.to_python(
-            owner if by_class else value,
+            owner if uses_class else value,
             mode="json",
-            include={name} if is_in_dict else None,
-            by_alias=by_alias and not by_class,
+            include={name} if returns_dict else None,
+            by_alias=by_alias and not uses_class,
             exclude_unset=exclude_unset,
             round_trip=True,
             warnings=False,
         )
-        return data[name] if is_in_dict else data
+        return data[name] if returns_dict else data
 
     def parse(data: Any) -> Any:
         """Return the field's value for its JSON data, without running the validators of the class."""
@@ -292,9 +300,8 @@ def with_delegates(model: Model, fields: Mapping[str, Field]) -> Model:
     A ``Model`` is rpcnet's description of a class, and its ``build`` creates an object from a dict of its fields.
     """
     build = functools.partial(_build, model.build, fields)
-    # `has_code` says that building an object may change its fields. With `can_restore`, the receiver would set changed
-    # fields back to the values that have arrived (`codec/rebuilding.py`). That is turned off here, where the value that
-    # has arrived may be JSON data.
+    # Building an object may change its fields (`has_code`). The receiver must not set them back to the values that have
+    # arrived (`can_restore`; see `codec/rebuilding.py`), because the value of a delegated field arrives as JSON data.
     return attrs.evolve(model, fields=fields, build=build, has_code=True, can_restore=False)
 
 

@@ -17,14 +17,17 @@ How often, and when:
 
 * Waits are exponential with full jitter ("Exponential Backoff and Jitter", AWS Architecture Blog, 2015), so that
   callers that failed together do not return together.
-* A call may wait for workers to appear. During that time, attempts on nodes that are down but not yet declared failed
-  do not count towards ``max_attempts``: they send nothing, and connecting has a backoff of its own. They are only
-  excused while the wait lasts. At a failure after the wait, they all count.
-* A *draining* node, which is shutting down, refuses new calls. Its first refusal never counts, because an autoscaler
-  stops many nodes at the same time.
-* The retry after either kind of excused attempt takes nothing from the budget.
 * All calls of a client share a budget, so retries stay a small part of the traffic when many calls fail at once (as in
   Finagle's RetryBudget and gRPC's retry throttling).
+
+An *excused* attempt does not count towards ``max_attempts``, and its retry takes nothing from the budget. There are two
+kinds:
+
+1. Excused for good: the first refusal by each *draining* node, which is shutting down. The reason is that an autoscaler
+   stops many nodes at the same time.
+2. Excused while the call waits for workers to appear: an attempt on a node that is down but not yet declared failed.
+   Such an attempt sends nothing, and connecting has a backoff of its own. At a failure after the wait, all attempts of
+   this kind count after all.
 """
 
 from __future__ import annotations
@@ -191,12 +194,12 @@ class RetryState:
         self._wait_for_worker = wait_for_worker
         self._waits_until = -math.inf
         """The end of the wait for workers."""
-        self._uncounted = 0
-        """How many attempts are excused while that wait lasts. The refusals in ``_draining`` are not among them."""
+        self._excused_while_waiting = 0
+        """How many attempts are excused only until ``_waits_until``."""
         self._avoided: list[str] = []
         """The id of the node of each attempt, in order."""
         self._draining: list[str] = []
-        """The nodes that have refused this call because they are draining. Each excuses one failed attempt."""
+        """The nodes that have refused this call because they are draining. Each excuses one attempt for good."""
         self._has_doubted = False
         """Whether an attempt has already failed with a doubtful error."""
         self.failures: int = 0
@@ -210,10 +213,10 @@ class RetryState:
     def has_attempts_left(self) -> bool:
         """Return whether the policy and the budget allow an attempt after the current ones, such as a hedge.
 
-        Unlike :meth:`on_failure`, this does not know the time, and so excuses ``_uncounted`` even after the wait.
+        This method does not know the time. So it excuses both kinds of attempts, even after the wait for workers.
         """
         # The failed attempts that count, plus the hedges, plus 1 for the attempt that is still running.
-        n_attempts = self.failures - len(self._draining) - self._uncounted + self.hedges + 1
+        n_attempts = self.failures - len(self._draining) - self._excused_while_waiting + self.hedges + 1
         return n_attempts < self._policy.max_attempts and self._budget.tokens >= 1
 
     def on_failure(
@@ -244,18 +247,20 @@ class RetryState:
             self._waits_until = now + self._wait_for_worker
         self.failures += 1
 
-        # Decide whether this attempt is excused. The first refusal of a draining node goes to `_draining`. Any other
-        # attempt that has reached no handler goes to `_uncounted`, if the call still waits for workers.
-        has_reached_handler = not (isinstance(error, (Unavailable, Unauthenticated)) and error.never_ran)
-        is_excused = not has_reached_handler and now < self._waits_until
+        # Decide whether this attempt is excused, and count the attempts that are not.
+        waits_for_workers = now < self._waits_until
+        reached_no_handler = isinstance(error, (Unavailable, Unauthenticated)) and error.never_ran
         if _is_from_drain(error) and self._avoided and self._avoided[-1] not in self._draining:
             self._draining.append(self._avoided[-1])
             is_excused = True
-        elif is_excused:
-            self._uncounted += 1
+        elif reached_no_handler and waits_for_workers:
+            self._excused_while_waiting += 1
+            is_excused = True
+        else:
+            is_excused = False
         counted = self.failures - len(self._draining)
-        if now < self._waits_until:
-            counted -= self._uncounted  # Once the wait for workers is over, these attempts count after all.
+        if waits_for_workers:
+            counted -= self._excused_while_waiting
 
         # Decide whether another attempt is allowed, and can help.
         policy = self._policy
@@ -265,8 +270,9 @@ class RetryState:
             self._has_doubted = True
         else:
             is_useful = may_retry(error, idempotent=idempotent)
-        # ``max_attempts=1`` is tested separately, because it also forbids a retry after an attempt that does not count.
-        if counted + self.hedges >= policy.max_attempts or policy.max_attempts == 1 or not is_useful:
+        is_exhausted = counted + self.hedges >= policy.max_attempts
+        is_disabled = policy.max_attempts == 1  # This forbids a retry even after an excused attempt.
+        if is_exhausted or is_disabled or not is_useful:
             return None
 
         # Choose the backoff, and pay for the retry from the budget.

@@ -28,6 +28,9 @@ phi is 3. No observer reports more than that, and an observer whose probes fail 
   may have, plus the time in which gossip spreads its refutation. ``suspicion.py`` sets it.
 
 With weaker evidence, the verdict comes later. After four times the minimum timeout, it comes regardless.
+
+In the functions for the verdict, the parameter ``phi`` is the threshold from :func:`conviction_phi`, ``evidence`` is
+the sum of the phi that the accusers have reported, and ``need`` is the result of :func:`needed_evidence`.
 """
 
 from __future__ import annotations
@@ -127,7 +130,11 @@ class Credibility:
 
     def __init__(self) -> None:
         self._outcomes: BoundedDict[str, float] = BoundedDict(_WINDOW)
-        """The weight of each target's latest cycle: 0 if it answered, 1 if not, 1.5 if the helpers were silent too."""
+        """The *weight* of each target's latest cycle, which is how many failed targets the cycle counts as.
+
+        That is 0 if the target answered, and 1 if not. If the helpers were silent too, they count as a further half of
+        a target that was tested and has failed, so the weight is 1.5.
+        """
 
     def observe(self, target: str, *, failed: bool, were_helpers_silent: bool = False) -> None:
         """Record the result of the latest cycle to ``target``, or another sign of life from it."""
@@ -139,11 +146,11 @@ class Credibility:
 
     def failed(self) -> list[str]:
         """Return the targets whose latest cycle failed."""
-        return [target for target, count in self._outcomes.items() if count]
+        return [target for target, weight in self._outcomes.items() if weight]
 
     def recent(self) -> list[tuple[str, bool]]:
         """Return the latest results, the newest last: each target, and whether it did not answer."""
-        return [(target, count > 0) for target, count in list(self._outcomes.items())[-_RECENT:]]
+        return [(target, weight > 0) for target, weight in list(self._outcomes.items())[-_RECENT:]]
 
     def doubt(self, accused_by_others: Container[str]) -> float:
         """Return q, the probability that this node itself causes its probes to fail.
@@ -153,10 +160,11 @@ class Credibility:
         Args:
             accused_by_others: targets that other nodes accuse too, which say nothing about this node.
         """
-        failures = [count for target, count in self._outcomes.items() if target not in accused_by_others]
-        # Silent helpers count as half a target, both among the failed targets and among the tested ones.
-        tested = len(failures) + sum(max(count - 1.0, 0.0) for count in failures)
-        share = sum(failures) / (tested + 10)
+        weights = [weight for target, weight in self._outcomes.items() if target not in accused_by_others]
+        silent_helpers = sum(max(weight - 1.0, 0.0) for weight in weights)  # They are the part of a weight above 1.
+        tested = len(weights) + silent_helpers
+        failed = sum(weights)
+        share = failed / (tested + 10)
         return max(_MIN_DOUBT, share * share)
 
 
@@ -182,8 +190,8 @@ def joint_phi(phi: float, evidence: float, need: float, elapsed: float, min_time
 
         -log10((10 ^ -by_evidence + 10 ^ -by_time) / 2)
 
-    ``elapsed`` is the age of the suspicion in seconds. ``min_timeout`` must already be multiplied by the node's
-    ``slowness``. The other arguments are as for :func:`conviction_time`.
+    ``elapsed`` is the age of the suspicion in seconds. An overloaded node extends the minimum timeout by a factor, its
+    ``slowness``. Here, ``min_timeout`` must already include that factor.
     """
     by_evidence = phi * evidence / need
     by_time = phi * max(elapsed, 0.0) / min_timeout
