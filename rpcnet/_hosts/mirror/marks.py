@@ -5,21 +5,26 @@ agent must know which changes belong to running tasks, and whether a task has fa
 Worker processes run tasks in groups called *chunks*, and write with a :class:`Marker`. The agent reads with
 :class:`Marks`.
 
-* While a process runs a chunk, the directory of marks has the empty file ``PID-SERIAL``, the chunk's *mark*. If the
-  process is gone and its mark is not, a task was lost.
+Each chunk has an empty file, its *mark*. At its end, a chunk renames the mark, which works on a full disk too. From the
+marks, the agent derives the *origin* of a change, which says how likely the change is to be incomplete::
+
+    the mark is                         so the chunk                               origin
+    MARKS/PID-SERIAL, process alive     runs
+    MARKS/PID-SERIAL, process gone      has lost a task                            INTERRUPTED
+    MARKS.raised                        has ended, but a write may have failed     SUSPECT
+    MARKS.ended                         has ended well                             FINISHED
+
+``MARKS`` is the directory of marks. The agent's ``take_*`` methods consume the files that they report.
+
 * All processes share one list of *births*: the files that running chunks have created (``births.py``). The mirror holds
   these files back, because they may be temporary. The end of any chunk deletes the list, which releases the files,
   because the chunk's result may need them.
-* At its end, a chunk renames its mark, which works on a full disk too. The new name says whether a write may have
-  failed.
-* At the end of a chunk, the process also touches the root directory of the host's copies. This is called *ringing the
-  bell*. Whatever has changed later belongs to tasks that still run. The bell has the same clock as the files, and its
-  inotify event is in order with theirs. A host that works *in place*, in the script's own directory, has its bell
-  beside the marks instead.
+* At the end of a chunk, the process touches a directory, the *bell*. This is called *ringing* it. Whatever has changed
+  later belongs to tasks that still run.
+* If the host has copies of the script's files, the bell is their root directory. So the bell has the same clock as the
+  files, and its inotify event is in order with theirs. If the host works *in place*, in the script's own directory, the
+  bell is ``MARKS.bell``.
 * The clock of the file system advances in steps of at most ``TICK`` seconds, so closer times cannot be told apart.
-
-The *origin* of a change says how likely it is to be incomplete. The agent derives it from the marks: ``SUSPECT`` if a
-write may have failed, ``INTERRUPTED`` if a task was lost, and otherwise ``FINISHED``.
 """
 
 from __future__ import annotations
@@ -61,7 +66,7 @@ class Marker:
 
     Args:
         directory: the directory of marks.
-        bell: the root directory of the host's copies; empty if the host works in place.
+        bell: the root directory of the host's copies. It is empty if the host works in place, and so has no copies.
     """
 
     def __init__(self, directory: str, bell: str) -> None:
@@ -223,7 +228,10 @@ class Marks:
         ring(self._directory + _BELL)
 
     def changed_by_running_chunks(self, paths: Iterable[str]) -> list[str]:
-        """In place: return which of the paths have changed since the last chunk ended; nothing if no chunk runs."""
+        """Return which of the paths have changed since the last chunk ended; nothing if no chunk runs.
+
+        This is only for a host that works in place.
+        """
         if not any(map(_is_alive, os.listdir(self._directory))):
             return []
         rung_at = last_ring(self._directory + _BELL)
@@ -236,9 +244,13 @@ class Marks:
             time.sleep(0.02)
 
     def take_doubt(self, *, is_early: bool) -> Origin:
-        """Return the worst failure since the last call, as an origin; ``FINISHED`` if there was none.
+        """Return the worst failure since the last call, and remove the marks of the failed chunks.
 
-        ``is_early`` says whether tasks may still be running. If not, a chunk that still runs counts as lost.
+        The result is ``INTERRUPTED`` if a task was lost, else ``SUSPECT`` if a write may have failed, else
+        ``FINISHED``.
+
+        Args:
+            is_early: whether tasks may still be running. If False, even the chunk of a live process counts as lost.
         """
         doubt = Origin.FINISHED
         if _remove(self._directory + _RAISED):

@@ -18,6 +18,14 @@ The rules of this file:
 * That thread also unpickles each result, when the result is read. So results that wait are compact, and loading them
   does not delay the dispatcher.
 * If an item cannot be pickled, that error becomes its outcome.
+
+Each item has a *position*, counted from 0, and goes through these steps:
+
+1. ``_take_items`` takes the item, pickles it and gives its task to the dispatcher. ``_taken`` counts these items.
+2. ``finish`` stores the task's outcome in ``_outcomes``. Outcomes arrive in any order.
+3. ``_results`` yields the result, in the order of the positions. ``_read`` counts these items.
+
+The *buffer* consists of the ``_taken - _read`` items that are taken but not yet read.
 """
 
 from __future__ import annotations
@@ -83,13 +91,14 @@ class Map(Group):
         self.pickling_seconds = time.perf_counter() - begun  # The dispatcher adds this to the time spent on copying.
         self._pickler = ItemPickler(pickler)
         self._repeats: Repeats | None = None
-        """The values in the previous item, if its pickle was long.
+        """The values in the previous item; None unless its pickle was long. This saves memory.
 
         A thousand items may contain the same large model. Waiting pickles store their equal pieces only once
-        (``_blocks.py``), but the pieces are only equal if the model has the same position in each pickle.
+        (``_blocks.py``), but the pieces are only equal if the model has the same offset in each pickle. So the values
+        that an item shares with the previous item are pickled first.
         """
         self._checked_imports = -1
-        """The length of ``contents.imported`` when those modules were last checked for warnings."""
+        """The length of ``contents.imported`` when those modules were last checked for warnings; -1 before that."""
         self._dispatcher = dispatcher
         self._items: Iterator[tuple[Any, ...]] | None = items
         """None once no further items will be taken."""
@@ -171,7 +180,7 @@ class Map(Group):
 
     def _take_items(self) -> None:
         """Take items while the buffer has room for a whole chunk."""
-        count = int(min(self._chunksize or 1, self._buffersize))
+        count = int(min(self._chunksize or 1, self._buffersize))  # How many items are taken at a time.
         while self._items is not None and self._taken - self._read + count <= self._buffersize:
             tasks: list[Task] = []
             end = self._taken + count
@@ -194,8 +203,7 @@ class Map(Group):
         try:
             if has_global_generator(args):  # The generator of `random` or numpy travels as a copy, with its state.
                 args = tuple(map(GeneratorCopies().of, args))
-            # Move the values that the previous item had too to the start of the pickle, so that both pickles begin
-            # alike and can share memory. Unpickling `ordered` still gives `args`.
+            # `put_first` only changes the order inside the pickle. Unpickling `ordered` still gives `args`.
             ordered = args if self._repeats is None else self._repeats.put_first(args)
             # If the item needs classes that the function's pickle lacks, the function gains a further pickle with them.
             # `supplement` then says which of the function's pickles this task must load.
