@@ -1,24 +1,36 @@
 """The object behind ``rpcnet.Server``: checks its settings, puts its parts together, and runs them.
 
-A node is a server with more parts. So ``NodeAssembly`` in ``node.py`` is a subclass, and overrides several methods that
-do little or nothing here. The life of both has these steps::
+A node is a server with more parts. So ``NodeAssembly`` in ``node.py`` is a subclass. The methods that do little or
+nothing here exist for that subclass to override.
 
-    __init__    check the settings, and build the table of handlers
-    enter       bind the port (`_assemble`), start `run` in the background, and join (`_after_start`)
-    run         enter the service objects, then start the port and the supervised tasks
-                ... the body of the user's block runs ...
-    goodbye     drain, and close the connections; then `run` is cancelled, and leaves the service objects
+The words of this file:
 
-The *table of handlers* has an entry for each method that the server serves. A *supervised* task is watched by a
-supervisor, which decides whether to restart it after a crash. A *pool* is a ``ProcessPool``: its services run in worker
-processes, and the server forwards their calls.
+* The *service objects* are the application's instances of service classes. To *enter* and to *leave* one means to call
+  its ``__aenter__`` and ``__aexit__``, or ``__enter__`` and ``__exit__``.
+* The *table of handlers* has an entry for each method that the server serves.
+* A *supervised* task is watched by a supervisor, which decides whether to restart the task after a crash.
+* A *pool* is a ``ProcessPool``: its services run in worker processes, and the server forwards their calls.
+* To *drain* means to reject new calls, and to wait for the calls that have been accepted.
+* To *hand back* a waiting call means to refuse it before it has started, so that its caller can safely send it to
+  another node.
 
-To *enter* and to *leave* a service object means to call its ``__aenter__`` and ``__aexit__``, or ``__enter__`` and
-``__exit__``. The method ``ServerAssembly.leave`` is unrelated: it is named after a node that leaves its cluster, and in
-a server it only drains.
+The life of a server, and the attribute that records each step::
 
-To *drain* means to reject new calls and to wait for the running ones. Meanwhile, the server *hands back* waiting calls:
-it refuses them before they have started, so that their callers can safely send them to another node.
+       method      what happens                                          recorded in
+    1  __init__    check the settings, and build the table of handlers
+    2  enter       refuse to be entered a second time                    _is_entered
+    3  _assemble   choose the name, and bind the port                    _has_bound_port
+    4  run         enter the service objects, and start the tasks        _has_started
+                   ... a node joins; the body of the user's block runs ...
+    5  begin_stop  start counting `drain_timeout`                        _stop_began_at
+    6  leave       drain, until `drain_timeout` is over at the latest    _drain_seconds
+    7  goodbye     close the connections
+    8  run         is cancelled: end the tasks, leave the service objects, and close the port
+
+None of these attributes is ever reset. ``enter`` drives steps 2 to 4, and ``exit`` drives steps 5 to 8. Both use
+``serving`` from ``lifetime.py``, which keeps ``run`` going in a background task. When the user's block ends,
+``serving`` calls ``goodbye`` (which calls ``leave``, which calls ``begin_stop``), and then cancels ``run``. Steps 5 and
+6 may also come earlier, inside the block, and are then not repeated.
 
 The rules of this file:
 
@@ -27,7 +39,7 @@ The rules of this file:
   like a dead process.
 * A shutdown has one ``drain_timeout`` in total. Running calls use it first. The service objects get the rest for
   leaving, but at least ``CLEANUP_TIMEOUT``.
-* A server that is killed in a simulation skips the goodbye.
+* A server that is killed in a simulation skips steps 5 to 7, and gives the service objects no time for leaving.
 """
 
 from __future__ import annotations
@@ -39,7 +51,7 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from random import Random
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, Self, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypedDict, Unpack
 
 import trio
 
@@ -89,15 +101,16 @@ log = logging.getLogger("rpcnet.node")
 _MIN_EXPIRY_INTERVAL = 1.0
 _MAX_EXPIRY_INTERVAL = 10.0
 _HAND_BACK_INTERVAL = 0.5
-"""Seconds between two rounds of handing back calls during a drain.
-
-Only after one interval is it known which other nodes are stopping too. So the first round assumes that no other node
-can take a call, and only refuses the calls that would not finish before the drain ends.
-"""
+"""The maximum seconds between two rounds of handing back calls during a drain."""
 _BACKLOG_TIME = 1.0
 """Seconds within which callers notice a drain, and send the calls that have been waiting in their own queues."""
 _REFUSAL_TIME = 0.05
 """Seconds for sending the last refusals, after a drain has timed out."""
+# Two special values for the argument of `ServerAssembly._hand_back`.
+_NO_SERVICES: Final = ()
+"""No other node is known to have any service, so only the calls that would not finish in time are refused."""
+_TIME_IS_UP: Final = None
+"""The drain has timed out, so waiting calls are refused whether or not another node has their service."""
 _CONNECTIONS_PER_PROCESS = 32
 """Connections that the node reserves for each worker process.
 
@@ -146,7 +159,7 @@ class ServerAssembly:
     kind: ClassVar[str] = "server"
     """What error messages call this object."""
 
-    # These exist once the port is open; code outside reads them through `running`.
+    # These exist once the port is bound. Other files read them as `assembly.running.name`, which checks that first.
     name: str
     address: str
     endpoint: Endpoint
@@ -179,8 +192,8 @@ class ServerAssembly:
         self._services = [entry for entry in entries if not isinstance(entry, ProcessPool)]
 
         # Build the table of handlers, from the application's services and the built-in ones.
+        # The endpoint, the clock and the table do not exist yet, so the parts get functions that look them up later.
         self.health = HealthState(self._draining)
-        # The reflection service gets a function, because the table that it describes does not exist yet.
         standard = [HealthService(self.health), ReflectionService(lambda: self.table.definitions, self._list_code)]
         configure_logs(config.rpc.log_metadata)
         self._host = CallHost(owner, find_node, self._draining, config.rpc, self._now)
@@ -189,11 +202,15 @@ class ServerAssembly:
         # The methods of a pool are only added to the table when its worker processes have started.
         self.table = HandlerTable(served, config.rpc, self._host, settings["middleware"], is_complete=not self.pools)
         self.health.know(self.table.service_names)
+
+        # The worker processes, and the versions of the code that they and this process run.
         self._processes = self._create_pools()
+        """Runs the worker processes of all ``pools``; None if there is no pool."""
         self._own_code: dict[int, Code] = {}
         """The version of the application's code in this process, by its digest (a short hash); at most one entry."""
         self.on_reload: Callable[[], None] = self._reload_pools
         """Begins a reload that ``rpcnet reload`` has asked for. ``rpcnet run`` sets one that rereads its settings."""
+
         self._cached_hello: Hello | None = None
         self.bus = Bus(config.supervision.inbox_size) if bus is None else bus
         self.supervisor = Supervisor(config.supervision, self.bus)
@@ -203,16 +220,18 @@ class ServerAssembly:
         self.is_command = False
         """Whether ``rpcnet run`` or ``rpcnet agent`` runs the server, instead of a program of the user."""
         self._lifetime: AbstractAsyncContextManager[None] | None = None
-        """The context manager that runs :meth:`run` in the background, and calls :meth:`goodbye` at its end."""
-        self._is_entered = False  # `enter` has been called.
-        self._is_assembled = False  # The port is open.
-        self._has_started = False  # The tasks are running.
+        """The result of ``serving``, which :meth:`enter` enters and :meth:`exit` exits."""
         self._periodic: PeriodicCalls | None = None
         """Calls the methods with ``@periodic``; None until the tasks are created."""
+
+        # How far the server has come in its life; see the table at the top of this file.
+        self._is_entered = False
+        self._has_bound_port = False
+        self._has_started = False
         self._stop_began_at: float | None = None
         """When the shutdown began, from which ``drain_timeout`` counts; None before :meth:`begin_stop`."""
         self._drain_seconds: float | None = None
-        """How much of ``drain_timeout`` the calls have used; None until the shutdown has finished its drain."""
+        """How much of ``drain_timeout`` the calls have used; None until :meth:`leave` has finished."""
 
     def _create_pools(self) -> ProcessPools | None:
         """Return the object that runs the worker processes; None if the services include no ``ProcessPool``."""
@@ -231,10 +250,10 @@ class ServerAssembly:
 
     def describe(self) -> str:
         """Return the name and the address, for a repr."""
-        return f"{self.name!r} at {self.address}" if self._is_assembled else f"{self._given_name!r} not running"
+        return f"{self.name!r} at {self.address}" if self._has_bound_port else f"{self._given_name!r} not running"
 
     def _draining(self) -> trio.Event:
-        """Return the event that is set when the drain begins. Parts get this method, because the port opens later."""
+        """Return the event that is set when the drain begins."""
         return self.running.endpoint.draining
 
     def _now(self) -> float:
@@ -242,12 +261,12 @@ class ServerAssembly:
 
     @property
     def running(self) -> Self:
-        """This object, after checking that its port is open.
+        """This object, after checking that the port has been bound. The check still passes after a shutdown.
 
         Raises:
             RuntimeError: the server has not been entered.
         """
-        if not self._is_assembled:
+        if not self._has_bound_port:
             raise RuntimeError(f"the {self.kind} is not running: use it inside its `async with` block")
         return self
 
@@ -270,23 +289,25 @@ class ServerAssembly:
         security = self._security = self._security or Security.default()
         security.check_bind(self._bind)
         self.rng = environment.rng()
-        # In a simulation, a node's clock may drift, and the test may read it from a task that has another time. So a
-        # simulated environment provides the node's clock. The protocol ``Environment`` cannot require that method,
-        # because applications implement the protocol too.
-        self.read_clock = getattr(environment, "simulated_time", trio.lowlevel.current_clock().current_time)
+        # In a simulation, each node has its own clock, which may drift. A test may read that clock from a task with
+        # another time, so a simulated environment provides it as `simulated_time`. The protocol `Environment` cannot
+        # require that method, because applications implement the protocol too.
+        trio_time = trio.lowlevel.current_clock().current_time
+        self.read_clock = getattr(environment, "simulated_time", trio_time)
+
         await self._assemble(environment, security)
-        self._is_assembled = True
+        self._has_bound_port = True
         self._before_start()
-        # Entering `_lifetime` starts `run` in the background, and then awaits `_after_start`.
+
         self._lifetime = serving(self, self._after_start, self.name)
-        # Handlers run in a clean context, so they inherit no context variables from here. The exceptions are the
-        # variables that `AppContext` notes now: the settings of `decimal` and numpy, or all variables of the
+        # `run` and the handlers get a clean context, without the context variables of this task. `AppContext` saves the
+        # variables that handlers inherit nevertheless: the settings of `decimal` and numpy, or all variables of the
         # application if an rpcnet command runs the process.
         inherited_context = AppContext(takes_all=self.is_command)
         inherited_context.note()
         token = app_context.set(inherited_context)
         try:
-            await self._lifetime.__aenter__()
+            await self._lifetime.__aenter__()  # Starts `run` in the background, and then awaits `_after_start`.
         except BaseException:
             self.close()
             raise
@@ -350,12 +371,18 @@ class ServerAssembly:
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Enter the service objects, and run the port and the tasks until cancelled; then close the port."""
+        """Enter the service objects, and run the port and the tasks until cancelled; then close the port.
+
+        Args:
+            on_crash: is called with an error that ends the server. The error is not raised, so that the server can
+                still drain.
+            task_status: is told when all tasks have started.
+        """
         own_node.set(self._owner)
         try:
-            lifetimes = await self._lifetimes()
+            lifetimes = await self._prepare_services()
             async with (
-                lifetimes.entered(on_crash, self._exit_timeout, self._answer_while_starting),
+                lifetimes.entered(on_crash, exit_timeout=self._exit_timeout, meanwhile=self._answer_while_starting),
                 trio.open_nursery() as nursery,
             ):
                 self._start_access_log()
@@ -369,23 +396,26 @@ class ServerAssembly:
                 await self._start_more(nursery)
                 self._has_started = True
                 task_status.started()
+                # The nursery now waits for its tasks, which run until this method is cancelled.
         finally:
             self.close()
 
-    async def _lifetimes(self) -> ServiceLifetimes:
-        """Return the service objects and worker processes that have to be started before the first call."""
+    async def _prepare_services(self) -> ServiceLifetimes:
+        """Note the version of the code, and return what ``run`` must enter: service objects and worker processes."""
         code = None if is_simulated() else code_of(self._services)
         if code is not None:
             self._own_code[code.digest] = code
             self.endpoint.calls.code = code.digest  # Every result carries this digest.
+
         if self._processes is None:
             return ServiceLifetimes(self._services, self.table)
         if is_simulated():  # A simulation cannot start processes, so the services of the pools run in the node.
-            loaded = await self._processes.load_here()
-            return ServiceLifetimes([*loaded, *self._services], self.table)
+            pool_services = await self._processes.load_here()
+            return ServiceLifetimes([*pool_services, *self._services], self.table)
         self.endpoint.reserve_connections(_CONNECTIONS_PER_PROCESS * self._processes.n_processes)
-        running = self._processes.running(self.name, self.config, self.endpoint.draining, self._for_processes())
-        return ServiceLifetimes(self._services, self.table, [running])
+        # This context manager keeps the worker processes running. It is entered before the service objects.
+        pools_manager = self._processes.running(self.name, self.config, self.endpoint.draining, self._for_processes())
+        return ServiceLifetimes(self._services, self.table, [pools_manager])
 
     def _list_code(self, *, also_earlier: bool = False) -> dict[int, Code]:
         """Return the versions of the code in this process and in its worker processes, by digest.
@@ -476,13 +506,14 @@ class ServerAssembly:
         return True
 
     def _has_turn(self, method: MethodDefinition) -> bool:
-        """Return whether it is this node's turn to run a periodic method. A standalone server runs all once started."""
+        """Return whether this node is the one that runs a periodic method. A started standalone server always is."""
         return self._has_started
 
     def _exit_timeout(self) -> float:
         """Return the seconds that the service objects have for leaving."""
         total = 0.0 if self.is_killed else self.config.drain_timeout
-        remaining = total - (self._drain_seconds or 0.0)
+        used_by_calls = self._drain_seconds or 0.0
+        remaining = total - used_by_calls
         guaranteed = min(total, CLEANUP_TIMEOUT)
         return max(remaining, guaranteed)
 
@@ -509,40 +540,56 @@ class ServerAssembly:
     async def drain(self) -> None:
         """Reject new calls, and wait until the accepted calls have been answered. There is no timeout here.
 
-        While the drain lasts, waiting calls are handed back every ``_HAND_BACK_INTERVAL``.
+        The application may call this without a shutdown. In a shutdown, :meth:`leave` calls it and adds the timeout.
 
-        There is one exception to rejecting new calls. If a method with ``concurrency`` is busy, further calls wait at
-        their callers, in a *backlog*. When the drain begins, some of these calls may already be on their way. So the
-        methods that are busy at that moment go on accepting calls, at least until ``backlogs_end``. The set
-        ``table.awaited`` stands for these methods: the first ``_hand_back`` fills it, and it is cleared below.
+        One kind of new call is still accepted for a while. If a method with ``concurrency`` is busy, further calls wait
+        at their callers, in a *backlog*. When the drain begins, some of these calls may already be on their way. The
+        RPC server accepts them as long as their method is in the set ``table.awaited``.
         """
         backlogs_end = trio.current_time() + min(_BACKLOG_TIME, self.config.drain_timeout / 2)
-        self._hand_back(elsewhere=())  # It is not known yet which other nodes keep running.
-        with trio.move_on_after(self.config.leave_timeout):  # A node also waits here for its membership task.
+
+        def expects_backlog() -> bool:
+            """Return whether calls from a backlog may still arrive."""
+            return bool(self.table.awaited) and trio.current_time() < backlogs_end
+
+        # 1. Hand back only the calls that would not finish in time. Other nodes may be stopping too, which is only
+        #    known after `_HAND_BACK_INTERVAL`, so assume that none of them can take a call. This first round also fills
+        #    `table.awaited` with the methods that are busy now.
+        self._hand_back(elsewhere=_NO_SERVICES)
+
+        # 2. Reject new calls. The timeout is for a node, which waits here for its membership task.
+        with trio.move_on_after(self.config.leave_timeout):
             await self._begin_draining()
-        # Each round waits until the calls have ended and `backlogs_end` has passed, but for one interval at most. It
-        # then hands back the calls for which the other nodes, as they are known by now, have the service.
-        while self.endpoint.calls.active or (self.table.awaited and trio.current_time() < backlogs_end):
+
+        # 3. Wait for the accepted calls and for the backlogs. Interrupt the wait after each interval, to hand back the
+        #    waiting calls that other nodes can take.
+        while self.endpoint.calls.active or expects_backlog():
             with trio.move_on_after(_HAND_BACK_INTERVAL):
                 await self.endpoint.calls.wait_idle()
                 if self.table.awaited:
                     await trio.sleep_until(backlogs_end)
-            other_nodes = [node for node in nodes_of(self.bus) if node.name != self.name and node.is_usable]
-            self._hand_back(elsewhere=sorted({service for node in other_nodes for service in node.services}))
-        self.table.awaited.clear()  # From now on, the methods with `concurrency` reject new calls too.
-        # The handlers have ended, but their answers may not have reached the callers yet. The timeout only applies to
-        # callers that acknowledge nothing.
-        await self.endpoint.wait_answered(self.config.leave_timeout)
+            self._hand_back(elsewhere=self._services_of_other_nodes())
+
+        # 4. Reject the calls from backlogs too.
+        self.table.awaited.clear()
+
+        # 5. The handlers have ended. Wait until their answers have reached the callers.
+        await self.endpoint.wait_answered(max_silence=self.config.leave_timeout)
         await trio.lowlevel.checkpoint()
+
+    def _services_of_other_nodes(self) -> list[str]:
+        """Return the names of the services that other usable nodes have, as far as this node knows."""
+        other_nodes = [node for node in nodes_of(self.bus) if node.name != self.name and node.is_usable]
+        return sorted({service for node in other_nodes for service in node.services})
 
     def _hand_back(self, elsewhere: Sequence[str] | None) -> None:
         """Refuse the waiting calls that another node can serve, or that would not finish before the drain ends.
 
         Args:
-            elsewhere: the services that other nodes have. If it is empty, only the calls that would not finish are
-                refused. None means that time is up, so calls are refused even if no other node has their service.
+            elsewhere: the services that other nodes have. With ``_TIME_IS_UP``, calls are refused even if no other node
+                has their service.
         """
-        # If the application has called `drain()` without a shutdown, there is no time limit.
+        # A drain without a shutdown has no time limit, so `seconds_left` is then infinite.
         began_at = math.inf if self._stop_began_at is None else self._stop_began_at
         seconds_left = began_at + self.config.drain_timeout - trio.current_time()
         self.table.hand_back(self.name, elsewhere, seconds_left)
@@ -562,16 +609,21 @@ class ServerAssembly:
         return self._stop_began_at
 
     async def leave(self) -> None:
-        """Drain, for at most ``drain_timeout`` from the start of the shutdown. After one success, this does nothing."""
-        if self._drain_seconds is None:
-            began_at = self.begin_stop()
-            with trio.move_on_at(began_at + self.config.drain_timeout):
-                await self.drain()
-            if self.endpoint.calls.active:
-                # Time is up. Refuse the calls that still wait, so that their callers learn that they never ran.
-                self._hand_back(elsewhere=None)
-                await trio.sleep(min(_REFUSAL_TIME, self.config.drain_timeout))
-            self._drain_seconds = trio.current_time() - began_at
+        """Drain, for at most ``drain_timeout`` from the start of the shutdown. After one success, this does nothing.
+
+        The name comes from a node, which extends this method to leave its cluster. The service objects stay entered.
+        """
+        has_drained = self._drain_seconds is not None
+        if has_drained:
+            return
+        began_at = self.begin_stop()
+        with trio.move_on_at(began_at + self.config.drain_timeout):
+            await self.drain()
+        if self.endpoint.calls.active:
+            # Refuse the calls that still wait, so that their callers learn that these calls never ran.
+            self._hand_back(elsewhere=_TIME_IS_UP)
+            await trio.sleep(min(_REFUSAL_TIME, self.config.drain_timeout))
+        self._drain_seconds = trio.current_time() - began_at
 
     async def goodbye(self) -> None:
         """Drain unless that has been done, and close all connections. A node also leaves its cluster."""

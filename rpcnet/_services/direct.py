@@ -53,8 +53,8 @@ CLOSE_TIMEOUT = 5.0
 _WRITTEN = "__rpcnet_written__"
 """The attribute of a wrapper that holds ``(wrapper, original function)``.
 
-``functools.wraps`` copies the attribute to any further wrapper. So if a function has the attribute, but is not its
-first element, another decorator was applied on top.
+``functools.wraps`` copies the attribute to any further wrapper. So the pair includes the wrapper: if the pair is found
+on a different function, another decorator was applied on top.
 """
 
 
@@ -63,12 +63,12 @@ def direct(function: Callable[..., Any], *, streams: bool | None = None) -> Call
 
     Args:
         function: the original function.
-        streams: whether the function's result is a stream. With None, the annotation decides. If the annotation names
-            something that is not defined yet, an ``async def`` counts as having a single result. For a ``def``, the
-            annotation is read again when the method is called.
+        streams: whether the function's result is a stream. With None, the annotation decides.
     """
     if streams is None:
         streams = answers_with_stream(function)
+    # `streams` is still None if the annotation names something that is not defined yet. An `async def` then counts as
+    # having a single result. For a `def`, the wrapper reads the annotation again when it is called.
     if inspect.iscoroutinefunction(function) and not streams:
         return function
 
@@ -80,12 +80,14 @@ def direct(function: Callable[..., Any], *, streams: bool | None = None) -> Call
         if streams is None:  # The annotation could not be read when the class was defined.
             streams = answers_with_stream(function)
         start = functools.partial(function, *args, **kwargs)
-        # An `async def` with a single result has no wrapper. So a method without a stream must be plain.
-        is_plain = not streams or streams_from_thread(function)
+        # A method with a single result only gets here if it is plain, because an `async def` was returned above.
+        has_single_result = not streams
+        is_plain = has_single_result or streams_from_thread(function)
         if is_plain and _caller_cannot_await():
             return start()
-        if not streams:
-            return _in_thread(start)  # This looks for asyncio only when it is awaited, because no loop may run yet.
+        if has_single_result:
+            # No event loop may be running yet, so this coroutine chooses between Trio and asyncio when it is awaited.
+            return _in_thread(start)
         if in_asyncio_task():
             return _in_asyncio(start, streams=True)
         # `Block` wraps a context manager, and shows `usage` to a user who forgets the `async with`.
@@ -100,9 +102,10 @@ def direct(function: Callable[..., Any], *, streams: bool | None = None) -> Call
 def _caller_cannot_await() -> bool:
     """Return whether the current code is certainly synchronous, so that a plain function should run immediately.
 
-    That is so in any thread without an event loop, except in the main thread. There, the code may be about to start a
-    loop, as in ``asyncio.run(service.f())``, and then needs a coroutine. But a worker process may use its main thread
-    to run handlers, and during that time the main thread counts as any other thread.
+    * Code in an event loop can await.
+    * Code in the main thread may be about to start a loop, as in ``asyncio.run(service.f())``, so it needs a coroutine.
+      The exception is a handler that a worker process runs in its main thread; ``is_worker_thread`` is true for it.
+    * Code in any other thread cannot await.
     """
     if in_event_loop():
         return False
@@ -245,7 +248,8 @@ async def _open_in_new_task(start: Callable[[], Any]) -> AsyncIterator[AsyncIter
     except trio.Cancelled as cancelled:
         # The caller was cancelled from outside, and the nursery has raised that. An error of the block goes first.
         block_error = block_error or cancelled
-    # If there are both errors, the generator's is raised, with the error of the block as its context.
+    # Raise whichever error there is. With both, `finally` raises the generator's error, and Python makes the block's
+    # error its `__context__`.
     try:
         if block_error is not None:
             raise block_error
@@ -255,7 +259,17 @@ async def _open_in_new_task(start: Callable[[], Any]) -> AsyncIterator[AsyncIter
 
 
 class _Values(AsyncIterator[Any]):
-    """The values of one stream. The reader sends a request for each value, and the generator's task replies."""
+    """The values of one stream. The reader sends a request for each value, and the generator's task replies.
+
+    The reader's task runs :meth:`__anext__`, and the generator's task runs :meth:`run`. The states are::
+
+        state               _has_open_request   _has_reader   a further read
+        idle                False               False         sends a request, and waits for the reply
+        reading             True                True          raises BusyResourceError
+        read was cancelled  True                False         waits for the reply to the earlier request
+
+    A reply leads back to "idle". Once ``_is_over`` is set, a further read raises ``StopAsyncIteration``.
+    """
 
     def __init__(self) -> None:
         self._send_request, self._requests = trio.open_memory_channel[None](1)

@@ -6,6 +6,15 @@ path on the script's machine. On a host, the feed also watches the *bell*, a dir
 the end of each chunk of tasks. A file that was created after the last touch is *newborn*: it belongs to a task that is
 still running.
 
+A look either *scans* all files, or *follows* the events of inotify, and examines only the names in them. Reading an
+event removes it from the queue of Linux, and three methods read events:
+
+* ``look`` reads them at its start, and uses them.
+* ``_note_late_births`` reads them on a host at the end of a look that follows events.
+* ``deletions`` reads them on a host between two looks.
+
+The last two keep their events in ``_late_events``, so that the next look gets them too.
+
 The rules of this file:
 
 * Linux queues an event before the system call returns. So reading the events once after a task finds all its changes.
@@ -70,10 +79,11 @@ class Sight(NamedTuple):
         """Return the known names that this look has covered but not found, so they have been deleted."""
         if self.names is None:
             return known.keys() - self.stamps.keys()
-        names = {name for name in self.names if name in known}
-        if below := tuple(f"{name}/" for name in self.moved if name in known):
-            names.update(name for name in list(known) if name.startswith(below))
-        return names - self.stamps.keys()
+        # The look has covered the names that it has examined, and everything in a directory that was moved away.
+        covered = {name for name in self.names if name in known}
+        if moved_prefixes := tuple(f"{name}/" for name in self.moved if name in known):
+            covered.update(name for name in list(known) if name.startswith(moved_prefixes))
+        return covered - self.stamps.keys()
 
 
 class Feed:
@@ -86,7 +96,7 @@ class Feed:
     def __init__(self, bell: str | None = None) -> None:
         self._inotify: Any = None
         self._bell: int | None = None
-        """The number of the bell's watch; None in the script."""
+        """The number of the bell's watch; None in the script, and on a host where inotify could not be set up."""
         self._directories: dict[int, str] = {}
         """The watched directories, by the numbers of their watches."""
         self._tops: dict[str, int | None] = {}
@@ -122,7 +132,7 @@ class Feed:
             self._inotify = None
 
     def is_newborn(self, name: str) -> bool:
-        """Return whether a name is known to have been created after the last chunk ended, so no result needs it."""
+        """Return whether a name or a directory above it is known to be newborn, so that no result needs it yet."""
         return bool(self._newborn) and not self._newborn.isdisjoint((name, *parents_of(name)))
 
     def look(self, tree: Tree, digests: Digests, *, also: Iterable[str] = (), scans: bool = False) -> Sight:
@@ -141,24 +151,27 @@ class Feed:
         events = self._late_events + self._read_events()
         self._late_events = []
         has_gap = self._needs_scan or self._inotify is None or any(event.mask & _OVERFLOW for event in events)
-        self._needs_scan = True  # in case that this look fails
+        self._needs_scan = True  # If this look raises, its events are lost, so the next look must scan.
         sight = self._scan(tree) if scans or has_gap else self._follow(tree, events, also)
         tree.renew(sight.stamps, digests)
         self._needs_scan = False
         return sight
 
     def _read_events(self) -> list[Any]:
-        """Take the events that Linux has queued, without waiting. The caller must process them or keep them."""
+        """Take the events that Linux has queued, without waiting. The caller must process them or keep them.
+
+        An event is ``(number of the watch, mask, cookie, name of the entry in the watched directory)``.
+        """
         events = [] if self._inotify is None else list(self._inotify.read(timeout=0))
         if self._bell is not None:
             self._note_deletions(events)
         return events
 
     def _note_deletions(self, events: Iterable[Any]) -> None:
-        """Add the deleted and renamed names to :attr:`_deletions`. In an event, ``last`` is the last part of a path."""
-        for watch, mask, _, last in events:
+        """Add the deleted and renamed names to :attr:`_deletions`."""
+        for watch, mask, _, entry in events:
             if mask & (_DELETE | _MOVED_FROM) and watch in self._directories:
-                name = f"{self._directories[watch]}/{last}"
+                name = f"{self._directories[watch]}/{entry}"
                 self._deletions.pop(name, None)  # A name that is deleted again moves to the end.
                 self._deletions[name] = None
         excess = max(len(self._deletions) - _MAX_DELETIONS, 0)
@@ -219,7 +232,8 @@ class Feed:
             stamp = tree.stamp(name)
             if stamp is None or project.skips(name, is_directory=stamp.is_directory):
                 continue
-            if not (stamp.is_directory and tree.is_environment(name)):
+            is_environment = stamp.is_directory and tree.is_environment(name)
+            if not is_environment:
                 stamps[name] = stamp
         if self._bell is not None:
             self._note_late_births()
@@ -232,28 +246,31 @@ class Feed:
         old events then lead the look to the new file, whose own event has not been read yet.
         """
         self._late_events = self._read_events()
-        for watch, mask, _, last in self._late_events:
+        for watch, mask, _, entry in self._late_events:
             if mask & _CREATE and watch in self._directories:
-                self._newborn.add(f"{self._directories[watch]}/{last}")
+                self._newborn.add(f"{self._directories[watch]}/{entry}")
 
     def _named(self, events: Iterable[Any]) -> Iterator[tuple[str, int]]:
-        """Yield the name and the mask of each event about an entry of a watched directory, and track newborn names."""
-        for watch, mask, _, last in events:
+        """Yield the name and the mask of each event about an entry of a watched directory.
+
+        On the way, this updates :attr:`_newborn`, and removes the watches that have ended from :attr:`_directories`.
+        """
+        for watch, mask, _, entry in events:
             if watch == self._bell:
                 self._newborn.clear()  # A chunk has ended, and its results may need the files created until then.
             elif mask & _IGNORED:  # The watch has ended, for example because its directory was deleted.
                 self._directories.pop(watch, None)
-            elif last and watch in self._directories:
-                name = f"{self._directories[watch]}/{last}"
+            elif entry and watch in self._directories:
+                name = f"{self._directories[watch]}/{entry}"
                 if mask & _CREATE and self._bell is not None:
                     self._newborn.add(name)
                 yield name, mask
 
     def _replaced_tops(self, tree: Tree) -> Iterator[str]:
-        """Yield the paths of ``mirror=`` at which a directory has come or gone.
+        """Watch each top again, update :attr:`_tops`, and yield the tops at which a directory has come or gone.
 
-        This compares the numbers of watches, because unlike inodes they are not reused. Without inotify, nothing is
-        known, so every path is yielded.
+        Watching the same directory again returns the same number. So a different number means a different directory.
+        Inodes would not show that, because they are reused. Without inotify, nothing is known, so every top is yielded.
         """
         for name in tree.project.mirrored:
             watch = self.watch(tree, name)
