@@ -65,7 +65,8 @@ class Layout:
     get: Callable[[Any], tuple[Any, ...]]
     """Returns the values of the fields. Raises AttributeError if a field is not set.
 
-    For a class with fewer than two fields, the tuple is filled up to two values with *padding*, which has no meaning.
+    This is an ``attrgetter``, which only returns a tuple for two or more names. So for a class with fewer fields, the
+    tuple ends with *padding*: values without a meaning, which ``zip(names, values, strict=False)`` leaves out.
     """
 
     def values(self, value: Any) -> tuple[Any, ...]:
@@ -190,14 +191,19 @@ def layout_of(cls: type) -> Layout | None:
 def copied(value: Any, originals: dict[int, Any]) -> Any:
     """Return a deep copy of a value. The parts that are not sent, such as private attributes, may be shared.
 
+    What :func:`restored` later does with a part of the value depends on its kind::
+
+        kind                                       in `originals`   what `restored` returns
+        list, deque, mapping, object with fields   yes              the original, with its old content
+        tuple                                      no               a new tuple of the restored elements
+        set, array, buffer, registered object      no               the copy
+
     Args:
         value: the value.
-        originals: receives the original of each list, dict and object by the id of its copy, for :func:`restored`.
+        originals: receives ``id(copy): original`` for each part that :func:`restored` can restore in place.
     """
     if type(value) in IMMUTABLE:
         return value
-    # Only the last lines record the original of a copy. For the branches that return earlier, `restored` finds no
-    # original, and uses the copy instead. Tuples are an exception: it builds them anew, from their restored elements.
     clone: Any
     if (layout := layout_of(type(value))) is not None:  # type: ignore[arg-type]
         clone = layout.copy(value, lambda inner: copied(inner, originals))
@@ -242,7 +248,7 @@ def restored(saved: Any, originals: Mapping[int, Any]) -> Any:
         return tuple.__new__(type(saved), [restored(inner, originals) for inner in saved])
     value = originals.get(id(saved), saved)
     if value is saved:
-        return saved  # It is immutable, or its copy simply replaces it.
+        return saved  # No original was recorded: the value is immutable, or its copy replaces it.
     layout = layout_of(type(saved))  # type: ignore[arg-type]
     if layout is not None:
         for name, inner in zip(layout.names, layout.values(saved), strict=False):
@@ -342,9 +348,10 @@ def _are_equal(first: Any, second: Any) -> bool:
 
 
 def _has_no_value(value: Any) -> bool:
-    """Return whether an object compares by identity, although another object could take its place, as with a lock.
+    """Return whether an object has no ``__eq__`` of its own, so that its state should be compared instead.
 
-    Members of enums, functions and classes also compare by identity, but for them the identity is what matters.
+    An example is a lock, which another lock could replace. Members of enums, functions and classes are excluded. They
+    have no ``__eq__`` either, but for them the identity is what matters.
     """
     kind: Any = type(value)
     return kind.__eq__ is object.__eq__ and not isinstance(value, enum.Enum) and not callable(value)
