@@ -74,8 +74,10 @@ class Proof:
     proven_at: float = NEVER
     """The Trio time since which a quorum has answered."""
     presumed_at: float = NEVER
-    """When the node last needed no proof; infinite if it needs none now. From then on, it has ``duration`` seconds to
-    get its first proof."""
+    """When the last presumption ended, from which time the node has ``duration`` seconds to get its first proof.
+
+    It is infinity during a presumption, and ``NEVER``, which is minus infinity, if no presumption counts.
+    """
     lost: Mapping[str, LostWitness] = attrs.field(factory=dict)
     """The lost witnesses, by id."""
     duration: float = 0.0
@@ -99,6 +101,19 @@ def bare_answer(local: MemberRecord, question: AskProof) -> ProofAnswer:
 class Prover:
     """Keeps one node's proof recent, and answers the questions of other nodes.
 
+    The node is writable for ``duration`` seconds after ``_proven_at`` or ``_presumed_at``, whichever is later. These
+    two times put it into one of four states::
+
+        state         _presumed_at                 _proven_at                 writable
+        presuming     infinity                     irrelevant                 yes, without a limit
+        provisional   when the presumption ended   before `_presumed_at`      until `_presumed_at + duration`
+        proven        that time, or NEVER          not before `_presumed_at`  until `_proven_at + duration`
+        expired       both times are at least `duration` seconds ago          no
+
+    :meth:`_review_presumption` changes ``_presumed_at``. ``_proven_at`` moves forward in :meth:`step` when a quorum has
+    answered, and in :meth:`_accept` when the node adopts the proof of another node. The subclass in ``lease_prover.py``
+    adds rules of its own.
+
     Args:
         roster: returns the member table.
         duration: seconds for which a proof is valid.
@@ -111,7 +126,6 @@ class Prover:
         self._roster = roster
         self._witnesses = witnesses
         self._duration = duration
-        # These two times are described in `Proof`. The node is writable for `duration` seconds after the later one.
         self._proven_at = last.proven_at
         self._presumed_at = last.presumed_at
         self._stepped_at = NEVER
@@ -264,7 +278,11 @@ class Prover:
         return sources
 
     def _seek_proof(self, sources: list[str], now: float) -> None:
-        """Ask for answers, because the proof is due for renewal; the file's header explains whom a node asks."""
+        """Ask for answers, because the proof is due for renewal.
+
+        The node normally asks its first source. If that has brought no newer proof within 0.5 s, or the proof has
+        expired, it asks all three sources. With fewer sources, or in a small cluster, it asks all witnesses instead.
+        """
         witnesses = self._witnesses
         has_valid_proof = now < self._proven_at + self._duration
         is_first_attempt = has_valid_proof and now < self._due_since + _RETRY * self._duration
@@ -274,7 +292,8 @@ class Prover:
         elif sources and is_first_attempt:
             self._ask(sources[:1], now)  # This is the usual case, which costs one question.
         elif len(sources) == _SOURCES and len(witnesses.present) > _FEW_WITNESSES:
-            # If the sources have no proof either, all nodes are asking them. So each node backs off more and more.
+            # Ask all three sources. If they have no proof either, all nodes are asking them. So the pause after a
+            # source's answer grows with the time for which this node has been asking, up to 4 s.
             pause = min((now - self._due_since) * _BACKOFF, _COLLECT * self._duration)
             self._ask([node_id for node_id in sources if witnesses.answered_at(node_id) + pause <= now], now)
         else:
@@ -285,7 +304,8 @@ class Prover:
     def _renew_answers(self, node_ids: list[str], now: float) -> None:
         """Ask these witnesses, except for the ones whose latest answer is recent.
 
-        An answer from before the newest witness was added cannot count together with that witness, so it is not recent.
+        An answer is stale after 4 s. It is also stale if a witness has been added since (``grown_at``), because a
+        witness only counts for the times at which it was already known.
         """
         stale = []
         for node_id in node_ids:
@@ -329,8 +349,8 @@ def _is_old(record: MemberRecord) -> bool:
     """Return whether a member is known to be of version 0.7 or earlier."""
     if record.vitals.epoch >= PROVING_EPOCH:
         return False
-    # The *epoch* in a member's vitals tells its version, and only the member itself announces its vitals. An accusation
-    # by another node has none. So if this node has only heard of a process through an accusation, the low epoch means
-    # that its version is unknown, and not that it is old. An incarnation above 0 shows an earlier accusation.
+    # The epoch is low, which normally means an old version. But the epoch is part of the *vitals*, which only the
+    # member itself announces. If this node has only heard of the member through another node's accusation, the record
+    # has `NO_VITALS`, and the version is unknown. An incarnation above 0 shows that there was an earlier accusation.
     was_accused = record.state is not NodeState.ALIVE or record.incarnation > 0
     return not (was_accused and record.vitals == NO_VITALS)

@@ -18,14 +18,21 @@ Further words of this file:
 * Tasks run in groups called *chunks*. A collection is *early* if tasks may still be running.
 * A *scratch file* is a file that one task has both created and deleted.
 * A *visit* is the part of a collection that concerns one host, and a ``Remote`` is the connection to that host.
-* The actions: ``FETCH`` and ``DISPLACE`` make the host's version ours, and ``DISPLACE`` keeps the old version aside.
-  ``KEEP`` puts the host's version aside. ``TOUCH`` only copies a time and a mode. The other three copy nothing. With
-  ``AGREE``, the script has the same content, which becomes the base. With ``IGNORE``, the host's content is still that
-  of its base, so the base stays. With ``FORGET``, the host no longer has the file, so the base is dropped.
 * The *origin* of a version says why it may be incomplete. A greater origin is less trusted: ``FINISHED`` (nothing has
   failed), ``SUSPECT`` (a task on its host has raised ``OSError``), ``INTERRUPTED`` (a task there was lost),
   ``REPEATED`` (the task that wrote it has failed, and runs again), ``INHERITED`` (an earlier run of the script has left
   it), and ``ABANDONED`` (a lost host has returned with it).
+
+What each action does with the change of a host::
+
+    action     in the fetch step                                          the host's base after settling
+    FETCH      the host's version becomes ours                            the host's version
+    DISPLACE   as FETCH, and the script's old version is kept aside       the host's version
+    TOUCH      ours gets the time and the mode of the host's version      the host's version
+    KEEP       the host's version is kept aside, and ours stays           the host's version, with the stamp NEVER
+    AGREE      nothing: ours has that content, or another host sends it   that content
+    IGNORE     nothing: the host still has the content of its base        unchanged
+    FORGET     nothing: the host no longer has the file                   none
 
 The rules of this file:
 
@@ -92,7 +99,17 @@ class _Kept(NamedTuple):
 
 
 class _Visit:
-    """The part of a collection that concerns one host."""
+    """The part of a collection that concerns one host.
+
+    Each change in the host's report ends in one of four ways. Only the first is settled, so the host reports the other
+    three again::
+
+        outcome    where the name is           why
+        taken      in `actions`, not `failed`  its action has been carried out
+        failed     in `failed`                 it is not valid, or a step has failed; it may be in `actions` too
+        disputed   in `disputed`               it has lost a conflict while tasks run, and may yet be deleted
+        waiting    in none of these            it is half a file whose task runs again, or a deletion of a lost host
+    """
 
     def __init__(self, project: Project, remote: Remote, report: Report) -> None:
         self._project = project
@@ -159,8 +176,10 @@ class Collection:
         self._changes: defaultdict[str, dict[str, Change]] = defaultdict(dict)
         """The changes that this pass deals with, by name and then by host.
 
-        It begins with all valid changes. The postponed deletions are absent between :meth:`_postpone_deletions` and
-        :meth:`_delete`, so that deciding and fetching do not see them.
+        1. :meth:`_take_report` adds all valid changes.
+        2. :meth:`_postpone_deletions` takes out the deletions that can wait, so deciding and fetching do not see them.
+        3. :meth:`_fail` and :meth:`_ask_digests` drop the changes for which a file cannot be read or removed.
+        4. :meth:`_delete` puts the postponed deletions back, except for the deletions of lost hosts.
         """
         self._ours: dict[str, Ours] = {}
         """What the script's machine has under each changed name."""
@@ -179,7 +198,7 @@ class Collection:
         for host in sorted(self._visits):
             self._take_report(self._visits[host])
 
-        # Postpone the deletions that can wait. Any removal that remains in `_changes` is in the way, and happens now.
+        # Decide. First postpone the deletions that can wait, and remove only the names that are in the way.
         deletions = self._postpone_deletions()
         with Tree(self._project) as tree:
             self._remove(tree, self._changes)
@@ -275,7 +294,7 @@ class Collection:
             self._remove(tree, deletions.keys() & self._changes.keys())
 
     def _remove(self, tree: Tree, changed: Iterable[str]) -> None:
-        """Remove the names that hosts have removed, children before parents.
+        """Of the ``changed`` names, remove the names that hosts have removed, children before parents.
 
         A host removes a name by deleting it, or by replacing a file with a directory or the reverse. ``remover``
         returns the host on whose behalf that happens. It returns None if the name must stay, for example because
@@ -298,13 +317,13 @@ class Collection:
     def _remove_for(self, visit: _Visit, tree: Tree, name: str, ours: Ours) -> None:
         """Remove one name on behalf of a host, and treat the old version in one of three ways.
 
-        * An ordinary file goes to the ledger with ``is_deleted``, which makes the ledger keep it for good.
-        * A scratch file is held only while other files of the host are missing, because it may be a checkpoint whose
-          successor has not arrived. It has no ``is_deleted``, so the ledger discards it afterwards.
-        * A directory, or a scratch file when nothing is missing, is removed without a copy.
+        * An ordinary file: the ledger gets a copy that is marked ``is_deleted``, and so keeps the copy for good.
+        * A scratch file, while other files of the host are missing: it may be a checkpoint whose successor has not
+          arrived. So the ledger gets a copy through ``hold_scratch``, until :meth:`_settle` releases that copy.
+        * Any other scratch file, or a directory: there is no copy.
         """
         held = None
-        # A scratch file is only here because it came back with the result of another task.
+        # The script only has a scratch file if a collection for another task has fetched it while it existed.
         is_scratch = ours.is_fetched and name in visit.scratch
         is_dispensable = is_scratch and not visit.lacks_files
         if not (ours.stamp.is_directory or is_dispensable):
@@ -319,7 +338,10 @@ class Collection:
         self._ledger.add(name, Fetched(None, origin, visit.remote), visit.running, held)
 
     def _hold(self, name: str, ours: Ours) -> Held:
-        """Choose where the ledger keeps the script's current version. ``Tree`` puts it there before a change."""
+        """Choose the path at which the ledger will hold the script's current version.
+
+        This copies nothing. The caller passes the path to ``Tree`` in an ``Old``, and ``Tree`` makes the copy.
+        """
         return Held(name, self._ledger.aside.pending_path(name, ours.stamp.size), ours.digest or "", ours.stamp)
 
     def _fail(self, name: str, error: OSError) -> None:
@@ -348,8 +370,9 @@ class Collection:
             for host, action in actions.items():
                 if action is Action.KEEP and changes[host].digest == DIRECTORY:
                     refused_directories.add(name)
-                # While tasks run, two actions are postponed: putting aside a finished version that has lost a conflict,
-                # and fetching half a file whose task runs again. The host reports such a change again later.
+                # While tasks run, `must_wait` postpones two actions, whose changes the host then reports again:
+                # * KEEP, for a finished version that has lost a conflict. The name is then disputed.
+                # * FETCH, for half a file whose task runs again.
                 waits_for_last_task = self._look.is_early and must_wait(changes[host], action)
                 if not waits_for_last_task:
                     self._visits[host].actions[name] = action
@@ -397,7 +420,10 @@ class Collection:
         return stamps
 
     def _is_unwanted(self, tree: Tree, name: str) -> bool:
-        """Return whether only earlier runs have left a file, and the script has since deleted its directory."""
+        """Return whether only earlier runs have left a file, and the script has since deleted its directory.
+
+        The script has deleted the directory if the host has a base for it, but the script has no stamp for it.
+        """
         parent = name.rpartition("/")[0]
         return all(
             change.origin is Origin.INHERITED and parent in self._visits[host].remote.bases and not tree.stamp(parent)
@@ -416,10 +442,11 @@ class Collection:
         changes = self._changes[name].values()
         # If a base has the same stamp, its digest saves reading the file.
         known = [change.base.digest for change in changes if change.base is not None and change.base.stamp == stamp]
-        # There are two exceptions. If the script's machine has lost power after an earlier run, its file may be empty
-        # although the stamp is unchanged. And on a tmpfs, a write through a memory map does not change the stamp.
-        is_left_over = any(change.origin is Origin.INHERITED and change.digest is not None for change in changes)
-        trusts_stamp = not (is_left_over or tree.is_in_memory(name))
+        # In two cases the file is read anyway, because its content may have changed without its stamp:
+        # * It is from an earlier run. If the script's machine has lost power since, the file may be empty.
+        # * It is on a tmpfs, where a write through a memory map does not change the stamp.
+        is_inherited = any(change.origin is Origin.INHERITED and change.digest is not None for change in changes)
+        trusts_stamp = not (is_inherited or tree.is_in_memory(name))
         digest = known[0] if known and trusts_stamp else tree.digest(name, stamp)
         # The search for a writer is slow, and only matters if a host would replace or delete the file.
         is_open = stamp.is_file and any(change.digest != digest for change in changes) and tree.is_being_written(name)
@@ -431,8 +458,8 @@ class Collection:
         """Receive all files of a host, and then give them their names."""
         visit = self._visits[remote.host]
         versions = visit.versions
-        taken = [name for name, action in visit.actions.items() if action in (*_ARRIVING, Action.TOUCH)]
-        files = [name for name in taken if visit.actions[name] in _ARRIVING and versions[name].stamp.is_file]
+        to_write = [name for name, action in visit.actions.items() if action in (*_ARRIVING, Action.TOUCH)]
+        files = [name for name in to_write if visit.actions[name] in _ARRIVING and versions[name].stamp.is_file]
         with Tree(self._project) as tree, contextlib.ExitStack() as cleanup:
             if files:
                 progress.expect(sum(versions[name].stamp.size for name in files))
@@ -441,7 +468,7 @@ class Collection:
                 for name in files:
                     self._receive(visit, tree, name, Arrival(remote.link, progress.count), cleanup)
                 remote.read_answer()
-            others = set(taken).difference(files)  # directories, links, and files that only get a new time or mode
+            others = set(to_write).difference(files)  # directories, links, and files that only get a new time or mode
             # A file that is kept aside is in neither list, because `_receive` has already written it.
             for name in sorted([*others, *visit.drafts], key=visit.order_of_writing):
                 try:
@@ -580,13 +607,15 @@ class Collection:
         remote.disputed = visit.disputed
         remote.open_files = visit.report.open_files
         self.failed[remote] = visit.failed
-        # The old versions are only released when all reported changes are back. A deleted file may in fact have been
-        # renamed, and its new name may be among the missing files. A partial report is no obstacle: it only omits
-        # changes of running tasks, and `confirm` keeps the old versions that wait for those tasks.
+
+        # `confirm` releases the old versions that no running chunk may need. All reported changes must be back for
+        # that, because a deleted file may in fact have been renamed, and its new name may be among the missing files.
+        # Unlike `lacks_files`, this test accepts a partial report, which only omits the changes of running chunks.
         if not (visit.failed or visit.disputed):
             self._ledger.confirm(remote, visit.running)
-        # The ledger may discard its copies of scratch files when all files of the host are back. On a busy host that
-        # may never happen. So if this pass has held new copies, the copies from earlier passes are discarded too.
+
+        # Release the copies of scratch files from earlier passes, if all files of the host are back. On a busy host
+        # that may never happen, so they are also released as soon as this pass has held newer copies.
         if visit.held_scratch or not visit.lacks_files:
             self._ledger.release_scratch(remote, except_for=visit.held_scratch)
 
@@ -643,9 +672,10 @@ class Collection:
     def _is_leftover(self, kept: _Kept) -> bool:
         """Return whether a version that was put aside is harmless, because a retry or an earlier run explains it.
 
-        Such a *leftover* only causes a warning, and any other loser is a conflict. The winner is the file at
-        ``kept.name``, and the loser is the file at ``kept.path``.
+        Such a *leftover* only causes a warning, and any other loser is a conflict.
         """
+        # The winner is the file at `kept.name`, and the loser is the file at `kept.path`. A loser can only be harmless
+        # if an earlier run has left it, or if it may be incomplete while lost tasks may have run again.
         is_of_earlier_run = kept.origin is Origin.INHERITED
         if kept.origin is Origin.FINISHED or not (self._expects_leftovers or is_of_earlier_run):
             return False
@@ -659,8 +689,8 @@ class Collection:
             has_come_from_script = change is not None and change.base is not None
             return is_of_earlier_run and has_come_from_script
         if kept.origin is Origin.REPEATED or is_of_earlier_run:
-            return True
-        # The contents are unrelated. The loser is a leftover only if its task was lost, and the winner's task was not.
+            return True  # The contents are unrelated, but a retry or an earlier run explains that.
+        # Any other loser with unrelated content is a leftover only if its task was lost, and the winner's task was not.
         # SUSPECT is not enough, or any OSError on a host would hide that several machines append to one file.
         return kept.origin > Origin.SUSPECT and self._ours[kept.name].origin <= Origin.SUSPECT
 

@@ -82,7 +82,15 @@ class Old(NamedTuple):
 class Tree:
     """The files of a project below a prefix, for one thread.
 
-    It keeps the directory open that it has used last, so use it in a ``with`` block.
+    Files are reached through a descriptor of their directory. The tree keeps one such descriptor open, for the
+    directory that it has used last, so use it in a ``with`` block. :meth:`_parent` and :meth:`descriptor_of` lend that
+    descriptor, and close it when they are asked for another directory. ``__exit__`` only closes it too, and the tree
+    remains usable.
+
+    Args:
+        project: the script's project.
+        prefix: the directory below which a host has the files. It is empty on the script's machine, so the test
+            ``if self._prefix`` means "on a host" throughout this class.
     """
 
     def __init__(self, project: Project, prefix: str = "") -> None:
@@ -113,14 +121,14 @@ class Tree:
     def _parent(self, name: str, *, creates: bool = False) -> tuple[int, str]:
         """Return a descriptor of the directory that contains a name, and the last part of the name.
 
-        The descriptor stays open for the next call. With ``creates``, missing directories are created.
+        The caller must not close the descriptor. With ``creates``, missing directories are created.
         """
         parent, _, last = self.path_of(name).rpartition("/")
         if name in self.project.roots:  # The parent of a root is outside the project, so a root is "." in itself.
             parent = self.path_of(name)
             last = "."
         if self._opened is None or self._opened[0] != parent:
-            self.__exit__()  # This only closes the previous directory. The tree remains usable.
+            self.__exit__()  # Close the previous directory.
             self._opened = parent, self._open_directory(parent, creates=creates)
         return self._opened[1], last
 
@@ -260,6 +268,8 @@ class Tree:
         """Touch the files of a tmpfs whose contents have changed although their stamps have not. Update ``stamps``.
 
         A touched file has a new stamp, so the rest of the mirror then notices the change in the usual way.
+        ``digests`` returns the digests that a name is known to have had with a stamp. A file with no known digest is
+        skipped, and any other file is touched unless its present digest is the only known one.
         """
         for name in sorted(self._in_memory):
             if (stamp := stamps.get(name)) is None or not (known := digests(name, stamp)):
@@ -317,7 +327,7 @@ class Tree:
             self._locks.close(descriptor)
 
     def read(self, name: str, stamp: Stamp, *, may_grow: bool = True) -> Iterator[bytes]:
-        """Yield the mode of a file as text, then its blocks, an empty block, and its digest.
+        """Yield a file in four stages: its mode as decimal text, its blocks, one empty block, and its digest.
 
         Raises:
             OSError: the file no longer has the stamp. With ``may_grow``, a file that was only appended to is accepted.
@@ -331,6 +341,7 @@ class Tree:
         descriptor = self._open(name)
         try:
             status = os.fstat(descriptor)
+            # The file is checked before and after it is read. `_has_grown` itself raises for any change but growth.
             if _has_grown(status, stamp) and not may_grow:
                 raise Refused(CHANGED)
             yield b"%d" % (status.st_mode & 0o777)
@@ -357,8 +368,8 @@ class Tree:
 
     def clean_pages(self, name: str) -> None:
         """Flush a file that may be mapped into memory, so that the next write through the map changes its stamp."""
-        is_read_too = self._open_for_writing.get(self.path_of(name), False)
-        if not is_read_too:
+        is_open_read_write = self._open_for_writing.get(self.path_of(name), False)
+        if not is_open_read_write:
             # A writable map needs a descriptor that is open for both reading and writing. A log, for example, is only
             # open for writing, so it cannot be mapped, and flushing it would only delay tasks.
             return
@@ -469,7 +480,8 @@ class Tree:
             with contextlib.suppress(OSError):
                 draft.take_free_name(parent, last)
                 return
-            # The name is taken, or the file system has no hard links. The check below tells which.
+            # That has failed, because the name is taken or the file system has no hard links. In the first case,
+            # `_give_up` raises below. In the second case, the draft gets the free name through `replace`.
         with _replacing:
             self._give_up(name, old)
             draft.replace(parent, last)
@@ -488,7 +500,11 @@ class Tree:
             os.unlink(last, dir_fd=parent)
 
     def _give_up(self, name: str, old: Old | None) -> None:
-        """Check that a name still has the expected version, and keep that version at ``old.copy`` if it is given."""
+        """Prepare to replace or remove a name, which this method itself leaves as it is.
+
+        Raise ``Refused(CHANGED)`` unless the name still has the version ``old``, or is free if ``old`` is None. Then
+        keep that version at ``old.copy``, if that is given.
+        """
         self._expect(name, None if old is None else old.stamp)
         if old is None or old.copy is None:
             return
