@@ -13,7 +13,8 @@ thread is a real thread that only runs while the event loop waits for it. Each s
 The file has three parts:
 
 * ``_Turns`` implements both sides of this picture, for one function. It is also the function's *portal*: the object
-  through which the function calls into Trio.
+  through which the function calls into Trio. Inside the thread, ``current_turn()`` returns this object. In any other
+  thread, including the event loop, it returns None.
 * ``SimulatedThreads`` knows all such functions of a run. It replaces ``time.sleep``, ``trio.from_thread`` and the
   methods of locks, so that they end a turn instead of blocking the whole simulation.
 * The entry points are ``run_in_turns`` and ``run_plain`` for rpcnet's own code, and ``no_threads`` for functions that
@@ -120,10 +121,12 @@ class SimulatedThreads:
         returns True. False means that giving way cannot help, so that the caller should really wait.
         """
         if (caller := current_turn()) is not None:
-            # The caller is a simulated thread. Sleeping only helps if the lock may be released by another simulated
-            # thread, or by an asyncio loop to which the caller has given work. In the second case, `let_thread_wait`
-            # has put the caller itself into `unfinished`, with `waits_for_loop` set.
-            if not any(thread is not caller or thread.waits_for_loop for thread in self.unfinished):
+            # The caller is a simulated thread. Sleeping only helps if one of these may release the lock meanwhile:
+            # * Another simulated thread.
+            # * An asyncio loop to which the caller has given work. `let_thread_wait` has then put the caller itself
+            #   into `unfinished`, with `waits_for_loop` set.
+            may_be_released = any(thread is not caller or thread.waits_for_loop for thread in self.unfinished)
+            if not may_be_released:
                 return False
             caller.sleep(seconds)
             return True
@@ -279,6 +282,16 @@ class _Turns:
     * A float: the thread sleeps for this many seconds.
     * An ``Outcome``: the function has ended with this result or error, and the thread needs no more turns.
 
+    Between two turns, :meth:`finish` serves the request, and then lets virtual time pass: the requested sleep, or else
+    the seeded delay. That wait is shielded, because a thread cannot be interrupted. It ends in one of three ways:
+
+    1. The time has passed. ``finish`` gives the next turn.
+    2. The thread sleeps, and the event loop blocks on a lock that the thread may hold. :meth:`wake` cancels the wait,
+       and gives the next turn itself, because no task can run meanwhile. ``finish`` later finds its scope cancelled,
+       gives no turn, and serves the thread's latest request.
+    3. The thread's process is killed, as at the end of the run. ``testing/_killing.py`` removes the shield, so the wait
+       raises ``Cancelled``. ``finish`` gives a turn in which the thread raises that error, so that it unwinds.
+
     Args:
         function: the function.
         sets_state: whether this class must set up the thread-local state that ``trio.from_thread.check_cancelled``
@@ -304,8 +317,8 @@ class _Turns:
 
     # --- in the event loop
 
-    async def finish(self, seconds: Callable[[], float]) -> Any:
-        """Give the thread turns until its function ends, and return the result. ``seconds`` draws each delay."""
+    async def finish(self, draw_delay: Callable[[], float]) -> Any:
+        """Give the thread turns until its function ends, and return the result."""
         try:
             while not isinstance(self._request, Outcome):
                 # If the thread has asked for an async function, run it.
@@ -314,20 +327,18 @@ class _Turns:
                 if callable(self._request):
                     answer = await acapture(self._request)
 
-                # Let virtual time pass: the requested sleep, or else the seeded delay. The wait is shielded, because a
-                # thread cannot be interrupted. So it only ends early in two cases: `wake` cancels this scope itself, or
-                # the run is over, and `testing/_killing.py` has removed the shield.
+                # Let virtual time pass. The docstring of the class lists the three ways in which this wait ends.
                 try:
                     with trio.CancelScope(shield=True) as scope:
                         self._sleep = scope if is_sleep else None
-                        await trio.sleep(self._request if is_sleep else seconds())
+                        await trio.sleep(self._request if is_sleep else draw_delay())
                 except trio.Cancelled as killed:
                     answer = Error(killed)  # This is raised in the thread, so that its function unwinds.
                 self._sleep = None
 
-                # Give the thread its next turn, with the state that `trio.from_thread` needs there. If `wake` has cut
-                # the sleep short, it has given that turn already, and the loop goes on with the thread's new request.
-                if not scope.cancel_called:
+                # Give the thread its next turn, with the state that `trio.from_thread` needs there.
+                wake_gave_turn = scope.cancel_called
+                if not wake_gave_turn:
                     self._state = thread_state(await _cancellation_check(), _NoToken())
                     self._give_turn(answer)
             return self._request.unwrap()
@@ -336,6 +347,7 @@ class _Turns:
 
     def wake(self) -> bool:
         """Give the thread a turn now, if it is sleeping and its process is alive. Return whether it had a turn."""
+        # `_sleep` stays set until `finish` runs again, even if an earlier `wake` has led to another kind of request.
         if self._sleep is None or not isinstance(self._request, float):
             return False  # The thread is not sleeping.
         if not self._sleep.shield:
