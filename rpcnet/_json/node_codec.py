@@ -5,12 +5,23 @@ writes the JSON itself (``writers.py``). Most arguments arrive *converted*: the 
 CBOR of an ordinary call. Some arrive as JSON text, for pydantic to read (``readers.py``). ``bodies.py`` has the format,
 and ``gateway_codec.py`` the other side.
 
-A :class:`NodeCodec` works with several codecs:
+A :class:`NodeCodec` inherits the attributes ``arguments``, ``request`` and ``result`` from the method's *ordinary
+codec*, and these know nothing of JSON. Its own methods choose among several decoders::
 
-* Its inherited attributes ``arguments``, ``request`` and ``result`` are the parts of the method's ordinary codec. They
-  know nothing of JSON, unlike the methods that this class overrides, such as ``decode_arguments``.
-* ``_inputs`` decodes a whole list of converted arguments, and ``_codec_for_one`` a single converted argument.
-* ``_untyped`` encodes and decodes plain data, without looking at annotations.
+    what arrives                                    is decoded by
+    all arguments converted, as one list            _inputs.arguments
+    a converted item of the request stream          _inputs.request
+    separate arguments, each encoded on its own     _untyped, which only unpacks their list, and then for each:
+      a converted argument                          _codec_for_one
+      JSON text (also as an item of the stream)     _from_json
+
+A result leaves in the first form that applies::
+
+    the result                                      is sent as
+    an item of a stream of bytes                    bytes
+    pydantic can write all of it (FastAPI's style)  JSON text from _dump
+    its JSON could be too long                      plain data from _write, as CBOR; the gateway writes the JSON
+    any other result                                plain data from _write, as JSON text
 
 The rules of this file:
 
@@ -122,7 +133,10 @@ class NodeCodec(VariantCodec):
 
     @functools.cached_property
     def _inputs(self) -> MethodCodec:
-        """The codec for arguments and stream items that the caller has already converted."""
+        """The codec for arguments and stream items that the caller has already converted.
+
+        This may be ``self``, so callers use its ``arguments`` and ``request``, and not the overridden methods.
+        """
         return self._for_validators(self.definition) or self
 
     def _for_validators(self, method: MethodDefinition) -> MethodCodec | None:
@@ -178,7 +192,11 @@ class NodeCodec(VariantCodec):
         return decode
 
     def _from_json(self, name: str, annotation: Any, text: str | bytes, *, never_ran: bool) -> object:
-        """Return the value for the JSON text of an argument or a stream item. Errors get the given ``never_ran``."""
+        """Return the value for the JSON text of an argument or a stream item.
+
+        ``never_ran`` is put into errors. It tells the caller that the handler has not started, which is certain for an
+        argument, but not for an item of the stream.
+        """
         try:
             if name not in self._readers:
                 self._readers[name] = self._reader(name, annotation)
@@ -195,7 +213,8 @@ class NodeCodec(VariantCodec):
         """Return a function that takes the JSON text of a parameter, and returns its value."""
         if message_readers(annotation):  # The annotation contains protobuf messages.
             return self._reader_with_messages(name, annotation)
-        # There is an adapter if pydantic can convert the whole annotation. `written` returns it with its metadata.
+        # There is an adapter if pydantic can convert the whole annotation. `written` returns the annotation as it is
+        # written in the method's signature, with its metadata.
         adapter = whole_adapter(annotation, self.definition.written(name))
         depth = self._depth
         if adapter is not None:

@@ -101,7 +101,7 @@ async def serve(
     # leave again. That endpoint also answers health probes, from then on until the server has stopped.
     endpoint = nullcontext() if metrics is None else metrics_endpoint("--metrics", metrics)
     async with endpoint as serve_metrics:
-        # The first signal arrives in `signals`, and also starts the exit limit with these extra seconds.
+        # The first signal arrives in `signals`. It also starts the exit limit, which is extended by this argument.
         with ending_signals(drain_timeout + _extra_leave_seconds(server)) as signals:
             serving = _Serving(server, drain_timeout, output, shows_events, serve_metrics)
             async with (
@@ -127,7 +127,19 @@ def _extra_leave_seconds(server: Server) -> float:
 
 @attrs.define(eq=False)
 class _Serving:
-    """The state of one server, from its start to its end. The first fields are the arguments of :func:`serve`."""
+    """The state of one server, from its start to its end. The first fields are the arguments of :func:`serve`.
+
+    Once the server has been entered, ``_serve`` waits for ``_stop_requested``. There are three reasons to stop::
+
+        reason                  noticed by                  who drains                 exit code
+        a signal                listen                      _drain                     SIGTERM: 0 or 1; else 128 + n
+        the node has left       _notice_leaving             the node, before it left   0 or 1
+        sys.exit in a signal    _stop_from_signal_handler   the end of the server's    the argument of sys.exit
+        handler of the app                                  block
+
+    "0 or 1" is 0 if all calls have finished in time (``_is_drained``). Each reason also starts the exit limit. Before
+    the server has been entered, a signal cancels ``_scope`` instead, and nothing needs to be drained.
+    """
 
     server: Server
     drain_timeout: float
@@ -189,9 +201,7 @@ class _Serving:
             in_background(partial(notify_service_manager, self._stop_requested)),
         ):
             await self._stop_requested.wait()
-            # Only a stop by a signal needs a drain here. After `rpcnet leave`, the node has drained already. After a
-            # `sys.exit` in a signal handler, the end of the server's block drains it.
-            if self._signal is not None:
+            if self._signal is not None:  # The other two reasons to stop drain elsewhere; see the table above.
                 await self._drain(self._signal)
 
     def _stop_from_signal_handler(self, token: trio.lowlevel.TrioToken) -> None:
@@ -298,8 +308,8 @@ def run_until_signal(
         serve: the function.
         application: imports and returns the application, which determines whether an asyncio loop is needed.
         log_level: the level for the root logger, unless the application sets another.
-        middleware: imports and returns the middleware, which may need asyncio too. The default of this function and of
-            ``application`` is ``tuple``, which returns an empty tuple.
+        middleware: imports and returns the middleware, which may need asyncio too. By default there is no middleware
+            and no application, because ``tuple()`` is empty.
 
     Raises:
         typer.Exit: always.

@@ -124,9 +124,10 @@ def _is_plain_data(schema: TypeSchema) -> bool:
 def _types_of(written: FieldSchema, read: FieldSchema) -> tuple[TypeSchema, TypeSchema]:
     """Return the writer's and the reader's type of a field.
 
-    Release 0.4.0 cannot send data frames, protobuf messages or arrays of text in some fields of classes, and expects
-    another type there. Later releases keep that type as ``older_type``, which parameters never have. If one side has
-    exactly the other side's older type, the older types are compared.
+    Usually these are the fields' ``type``. The exception is for a peer with release 0.4.0, which cannot send data
+    frames, protobuf messages or arrays of text in some fields of classes, and describes such a field with another type.
+    Later releases list that other type as the field's ``older_type``. So if one side's ``type`` equals the other side's
+    ``older_type``, the older types are compared. Parameters never have an ``older_type``.
     """
     if written.older_type == read.type or read.older_type == written.type:
         return written.older_type or written.type, read.older_type or read.type
@@ -165,6 +166,19 @@ class _Comparison:
     * ``kinds(type)`` returns the kinds of CBOR items that it is sent as, such as ``"int"`` or ``"map"``.
     * ``readers(type, kind)`` returns the members of a union, or the type itself, if they can read that kind.
     * ``takes(type, value)`` returns whether a type accepts one scalar value.
+    * ``is_flag(type)`` returns whether a type is an ``enum.Flag``, which is sent as an int.
+
+    The comparison of two types descends like this. Whatever has parts calls ``compare`` again for each part::
+
+        compare                  splits the writer's union into its members
+          _alternative           chooses the member of the reader's union that would get the value
+            _values              the writer has a finite list of values: the reader must accept each of them
+            _same_kind           any other type: compares it with the chosen member
+              _lists             lists, sets and tuples
+              _maps              dicts and classes, with _classes, _dict_as_class and fields
+
+    A scalar that the reader accepts ends in ``_meaning``, which checks that it also means the same on both sides.
+    The methods that return a bool leave it to ``_alternative`` to report a False as a problem.
     """
 
     def __init__(self, writer: Side, reader: Side, name: str) -> None:
@@ -296,7 +310,7 @@ class _Comparison:
         return not flag.open and not unknown_bits
 
     def _meaning(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
-        """Warn if a scalar means something else to the reader. The reader is known to accept its encoding."""
+        """Report if a scalar means something else to the reader. The reader is known to accept its encoding."""
         if written.type == read.type == "enum":
             self._members(path, written, read)
             return

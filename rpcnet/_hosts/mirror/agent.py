@@ -16,7 +16,18 @@ must know about the tasks:
   before the last ring may belong to a result, so the script needs it now. A later change belongs to a running task.
 * A *birth* is a file that a task has created since the last ring. It may be a *scratch file*, which the task deletes
   again, so the mirror holds it back.
-* The *origin* of a change says how likely it is to be incomplete, because a task has failed.
+* The *origin* of a change says how likely it is to be incomplete, because a task has failed (``decisions.Origin``).
+  Nobody knows which task has made which change. So the worst failure since the last report, the *doubt*, applies to all
+  changes in a report.
+
+If a keeper ends, its tree may keep changes that the script has never fetched. The next keeper must know whether these
+*leftovers* are valid. So each ``Commit`` records in the slot whether it is *delivering*, which means that the files of
+all finished tasks reach the script::
+
+    the slot was left   when                                   its leftovers are
+    delivering          in the middle of a run                 ABANDONED: from failed tasks; never the script's files
+    not delivering      after the last commit of a run, or     INHERITED: perhaps outputs that the script still needs
+                        while it has inherited leftovers
 """
 
 from __future__ import annotations
@@ -130,9 +141,6 @@ class Agent:
             self.prefix = replica.prefix
             self._lay_out(code)
             self._identity = slot.identity()
-            # The tree may still have changes that the script has never fetched. If the slot was left *delivering*
-            # (see `Commit` in `_answer`), they are from failed tasks, and never become the script's files. Otherwise
-            # they are inherited from an earlier run, and may be outputs that the script still needs.
             leftovers = Origin.ABANDONED if slot.was_delivering else Origin.INHERITED
             self._mirrored = _Mirrored(slot, replica, Changes(replica, self._marks, leftovers))
             return notices + replica.take_notices()
@@ -215,10 +223,7 @@ class Agent:
                     changes.settle(request.stamps)
                 case Commit():
                     replica.index.commit()
-                    # A slot is *delivering* while the files of all finished tasks reach the script. If the host is
-                    # lost in that state, `open_tree` later treats its leftovers as the work of failed tasks. So the
-                    # slot must not be delivering if it may keep valid outputs: after the run's last commit, and while
-                    # the outputs of an earlier run are still here.
+                    # The leftovers of a delivering slot are abandoned, which must not happen to valid outputs.
                     slot.mark_delivering(is_delivering=not (request.is_last or changes.has_inherited))
         return Answer()
 
@@ -227,7 +232,15 @@ class Agent:
 
         The tasks of this host write into the script's own directory, which the script also sends to the hosts that
         have a tree. So this host's ``tmp.dat`` could overwrite the ``tmp.dat`` of a task on the receiving host. A name
-        is *contested* if tasks on the receiving host have created it too. There it is ``present``, or ``deleted``.
+        is *contested* if tasks on the receiving host have created it too, whether or not they have deleted it since.
+
+        The result has the contested files that running chunks have changed, and these births:
+
+        * Usually, all births.
+        * If the files are sent for a *new batch*, the tasks of a new ``map`` or ``submit``: only the contested births.
+          The new tasks may need any other birth as their input, such as a checkpoint that the script has seen.
+        * If this host has one worker: all births, even for a new batch. Its tasks run one at a time, so they often
+          share a fixed scratch name, which is not contested until a task on the receiving host has used it.
         """
         if request.contested.deleted:
             # Tasks on the receiving host have created and deleted such a name, so it is a scratch name. To tell which
@@ -235,16 +248,21 @@ class Agent:
             self._marks.separate_chunks()
         contested = [*request.contested.present, *request.contested.deleted]
         births = self._marks.births()
-        # Usually all births are held back. But a *batch*, the tasks of a new `map` or `submit`, may need a birth as
-        # its input, such as a checkpoint that the script has seen. So for a new batch, only contested births are held
-        # back. A host with one worker is the exception: its tasks run one at a time, so they often share a fixed
-        # scratch name. That name is not contested until a task on the receiving host has used it.
         if request.is_for_new_batch and self._workers != 1:
             births.intersection_update(contested)
         return births.union(self._marks.changed_by_running_chunks(contested))
 
     def _look(self, request: Look) -> Report:
-        """Report the changed files, together with what the tasks have done since the last report."""
+        """Report the changed files, together with what the tasks have done since the last report.
+
+        Tasks go on during an early look, so the marks are read on both sides of it:
+
+        1. Before the look, the ``take_`` methods read the marks and reset them. Failures are only read here, so that
+           the look finds all that a failed task has changed.
+        2. The look finds the changed files.
+        3. After the look, the marks are read again, but not reset. So whatever has happened during the look counts for
+           this report and for the next.
+        """
         marks = self._marks
         if not request.is_early:
             # All results have arrived, but cancelled chunks may still be writing until their processes are killed.
@@ -252,7 +270,8 @@ class Agent:
         if self._mirrored is None:  # In place, there are no files to report, but the script must know of failed tasks.
             return Report(Activity(doubt=marks.take_doubt(is_early=request.is_early)))
         changes = self._mirrored.changes
-        # First read the marks. Failures are read before the look, so the look finds all that a failed task has changed.
+
+        # Step 1. `running` collects a label for each chunk that may have made one of the changes, and may yet fail.
         running = set(marks.running())
         had_ended = marks.take_ended()  # whether any chunk has ended since the last report
         discards = marks.take_discards()  # the files that their own tasks have created and deleted
@@ -263,19 +282,17 @@ class Agent:
             # A crashed process could not ring. Without a ring, the files of its finished tasks would be held back.
             ring(self.prefix)
 
-        # Then look. `running` collects a label for each chunk that may have made one of the changes, and may yet fail.
-        # A rename whose new name is held back gets a label too, so that the script keeps the old file meanwhile.
+        # Step 2.
         rung_at = last_ring(self.prefix)
         changes.look(is_early=request.is_early)
+
+        # Step 3. A rename whose new name is held back gets a label too, so that the script keeps the old file for now.
         running.update(marks.running(), changes.unfinished_moves())
         if last_ring(self.prefix) != rung_at:
             # A whole chunk may have run during the look. Its name is unknown, so a made-up label stands for it.
             running.add(f"ended after {rung_at}")
         if not changes.feed.has_events:  # Without inotify, only the time of a file shows which chunk has written it.
             marks.separate_chunks()
-
-        # Finally report. What has happened during the look counts for this report and for the next. That is why the
-        # marks are now read with `has_ended` and `discards`, which do not reset them as the `take_` methods do.
         if had_ended or running or marks.has_ended() or doubt is not Origin.FINISHED:
             # Tasks may have run. Without this note, the report would assume that somebody has cleaned the cache, and
             # the script would not follow the deletions.

@@ -14,13 +14,17 @@ datagrams find their connection and how events arrive. A peer is *verified* when
 ``link.proof`` is None until then. A link is *dialled* if this side has opened it, and *accepted* otherwise. Only an
 accepted link has a *slot*, with which ``admission.py`` counts it towards the limits on connections.
 
-A link ends in these steps, each of which sets an attribute of the link:
+These attributes of a link say how far it is from its end. Each is None until it is set::
 
-1. ``closing``: this side has decided to close, and the next flush sends the close. If this side gives up a handshake,
-   it also sets ``reason``, which the handler will get. The step is missing if the peer closes, or if the link
-   has been idle for too long.
-2. ``engine.ended``: the engine says that the connection is over, for whatever cause.
-3. ``closed``: ``_finish`` has removed the link, and tells its handler.
+    state      attributes           set by                             what a flush does
+    open       none                                                    sends the pending data
+    closing    closing              link.close                         sends unacknowledged data, then the close
+    given up   closing and reason   _close_unused, _time_out           sends only the close
+    ended      engine.ended         the engine (any cause), _break     calls _finish, which tells the handler
+    closed     closed               _finish                            skips the link
+
+Only a handshake is *given up*, and its handler later gets ``reason``. If the peer closes, or if the link has been idle
+for too long, the link goes directly from open to ended.
 
 The datagram that closes a link may be lost. A peer that keeps sending is then answered in three stages:
 
@@ -157,11 +161,17 @@ class QuicEndpoint(ABC):
         self.on_dirty: Callable[[], None] | None = None
         """Called when the first link has something to send, so that the pump flushes."""
         self.held: deque[tuple[bytes, Address]] = deque()
-        """Datagrams that a subclass's :meth:`read_open` has read but not processed. Its :meth:`reader` returns them."""
+        """Datagrams that a subclass's :meth:`read_open` has read but not processed. Its :meth:`reader` returns them.
+
+        This is unrelated to ``link.held``, which has the events that wait for the end of a handshake.
+        """
         self.read_directly: int = 0
         """Datagrams that :meth:`read_open` has processed."""
         self.next_due: float = NEVER
-        """No timer is due before this time."""
+        """No timer is due before this time, so it may be too early, but never too late.
+
+        The pump calls :meth:`next_timer` for the exact time only if this time is before the pump's own timer.
+        """
         self._port = port
         self._config = config
         self._accept = accept
@@ -359,7 +369,7 @@ class QuicEndpoint(ABC):
             self._port.send([(reset, source)])
 
     def _refuse_connection(self, data: bytes, source: Address, now: float, *, is_delayed: bool) -> None:
-        """Tell a rejected client which limit it has reached.
+        """Answer the first packet of a client for which there is no room, with the limit that it has reached.
 
         With ``is_delayed``, the client will probably get in when it repeats its packet. It is then told only after it
         has tried for a while.
@@ -412,8 +422,9 @@ class QuicEndpoint(ABC):
         peer's ticket is valid, the link gets its handler now. Otherwise this event and all later events are held until
         the handshake is complete, which an attacker cannot achieve with replayed packets.
         """
-        # The ticket is only examined within the limits on connections, because the link would otherwise be refused
-        # after its handshake. And no earlier event may be waiting in `link.held`, because this event would overtake it.
+        # The event must also be held in two further cases:
+        # * The link is beyond the limits on connections, so it would be refused after its handshake.
+        # * An earlier event is waiting in `link.held`, and this event must not overtake it.
         is_within_limits = link.slot is None or self._admission.has_slot(link.slot)
         name = self._early_name(link) if is_within_limits and not link.held else None
         if self._accept_early is None or name is None:
@@ -522,10 +533,11 @@ class QuicEndpoint(ABC):
         sent = 0
         try:
             if engine.ended is None:
-                # An open link sends its pending data. A closing link sends data only if some is unacknowledged, and
-                # then sends the close. A link whose handshake was given up (`reason`) sends only the close.
+                # First the data: always if the link is open, never if it was given up (`reason`), and if it is closing,
+                # only while some data is unacknowledged.
                 if link.reason is None and (link.closing is None or engine.unacknowledged_bytes):
                     sent = self._send_paced(engine, now)
+                # Then the close, unless the connection has ended while the data was sent.
                 if link.closing is not None and engine.ended is None:
                     code, message = link.closing
                     engine.close(code, None, clip_message(message))
@@ -604,7 +616,7 @@ class QuicEndpoint(ABC):
             except Exception:  # noqa: BLE001 - an error in the engine affects only this link
                 self._break(link)
             self._touch(link)
-        # In every case, the next flush has work to do: it sends the close or the engine's packets, and sets the timer.
+        # The next flush sends the close or the engine's packets, and sets the timer again.
         if not link.dirty:
             self._mark_dirty(link)
 
@@ -644,16 +656,15 @@ class QuicEndpoint(ABC):
             else:
                 self._count.handshakes_failed += 1
         if link.close_packets:
-            # Keep the link's ids for the closing period, to repeat the close; see `on_timer`. The engine's timer marks
-            # the end of that period. Without such a timer, the handshake's deadline stands in, even if it is past.
+            # This side has sent a close, so the closing period begins. It lasts until the engine's timer, when
+            # `on_timer` forgets the link. Without such a timer, the handshake's deadline is used, even if it is past.
             link.close_repeats_left = _MAX_CLOSE_REPEATS
             at = link.engine.get_timer() or link.deadline
             self._set_timer(link, math.ceil(at / _CLOSE_TIMER_STEP) * _CLOSE_TIMER_STEP)
         else:
             self._timers.cancel(link)
             self._forget(link)
-        # The earliest timer may be later now. The pump only calls `next_timer` if `next_due` is before the time that
-        # the pump has set, so use a time in the past.
+        # The earliest timer may be later now. A time in the past makes the pump ask `next_timer` again.
         self.next_due = 0.0
         if link.handler is not None:
             link.handler.link_closed(link, reason)

@@ -2,7 +2,8 @@
 
 A *seed* tells a node where to find its cluster: a plain address, a DNS name, a file or an object of the application
 (``seed_sources.py``). The node asks its :class:`SeedBook` when it joins, and periodically afterwards. Each seed has a
-*label*, which is its name in errors and in the log. A *source* is a seed together with its last result.
+*label*, which is its name in errors and in the log. A *source* (:class:`_Source`) is a seed together with its last
+result. The attribute ``seed.source`` is something else: the application's object, if the seed wraps such an object.
 
 The rules of this file:
 
@@ -43,7 +44,10 @@ _TOO_MANY = f"names more than {MAX_ADDRESSES} addresses; the first {MAX_ADDRESSE
 
 @attrs.frozen
 class SeedResult:
-    """The last result of one source."""
+    """The last result of one source.
+
+    A query that has failed or timed out keeps the previous ``addresses``, and only changes the other two fields.
+    """
 
     addresses: tuple[str, ...] = ()
     """The addresses in use, including this node's own."""
@@ -236,8 +240,8 @@ def _by_label(seeds: Iterable[Seed], known: _Known) -> dict[str, _Source]:
     for seed in seeds:
         label = seed.label
         number = 1
-        # Count up while the label belongs to another object of the application. `_source` returns that object. For a
-        # seed that was given as a string it returns None, so equal strings never get a number.
+        # Count up while the label belongs to another object of the application. Seeds that were given as strings have
+        # no such object, so both sides are None, and equal strings never get a number.
         while label in sources and _source(sources[label].seed) is not _source(seed):
             number += 1
             label = f"{seed.label} ({number})"
@@ -247,7 +251,10 @@ def _by_label(seeds: Iterable[Seed], known: _Known) -> dict[str, _Source]:
 
 
 def _identity(seed: Seed) -> int:
-    """Return a number that identifies the application's object behind a seed. The object need not be hashable."""
+    """Return a number that identifies the application's object behind a seed. The object need not be hashable.
+
+    All seeds without such an object have the same number, so only their labels tell them apart.
+    """
     return id(_source(seed))
 
 

@@ -10,6 +10,17 @@ its backend. This backend makes each batch one task of the executor. An ordinary
 
 As with joblib's own processes, an error or a timeout kills the batches that still run. The remaining methods adapt
 joblib's batch sizes, and use the workers of hosts that join during a call.
+
+A batch is known by its future, and goes through these states::
+
+    state            where it is                    who puts it there
+    waiting          in _waiting                    submit
+    being submitted  _running[future] is None       _next_batch
+    running          _running[future] is its group  _start_batches
+    ended            in neither                     _on_done, or abort_everything for all batches
+
+A *group* is the dispatcher's handle for a task, with which the task can be killed. A batch can end in any state, even
+while it is being submitted, because ``_lock`` is not held during that step.
 """
 
 from __future__ import annotations
@@ -40,7 +51,7 @@ joblib aims at 0.2 s from dispatch to result. With its own processes, a batch sp
 """
 Callback: TypeAlias = Callable[[Future[Any]], object]
 Submit: TypeAlias = Callable[..., Submission]
-"""``ClusterExecutor._submit``. It returns the dispatcher's handle for the task, which is called its *group*."""
+"""``ClusterExecutor._submit``, which returns the group of the task."""
 
 
 class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -151,9 +162,10 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     def compute_batch_size(self) -> int:
         """Return joblib's batch size, and merge small prepared batches up to that size.
 
-        joblib cuts its last jobs into as many as 20 batches for each worker. This method merges those batches again,
-        each time to at most one worker's share of the remaining jobs, as ``map`` does. joblib calls it just before it
-        takes the first batch from its queue of prepared batches.
+        joblib prepares batches in its private queue ``_ready_batches``, and cuts its last jobs into as many as 20 small
+        batches for each worker. It calls this method just before it takes the next batch from that queue. So this is
+        the moment to merge the first batches of the queue into one. As in ``map``, the merged batch has at most one
+        worker's share of the remaining jobs.
         """
         size: int = super().compute_batch_size()
         ready = getattr(self.parallel, "_ready_batches", None)
@@ -187,10 +199,11 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         has run in its worker instead, unless the batch carries much data.
         """
         if self._latest_seconds is not None:
-            # Batches should grow until they run for `least` seconds. joblib enlarges them until they are reported to
-            # take MIN_IDEAL_BATCH_DURATION. So scale the duration such that `least` is reported as that constant.
-            # `chunk_seconds` is how long the chunks of `map` should run, which grows with the number of workers.
+            # A batch should run for at least this long. `chunk_seconds` is the executor's own target for the tasks of
+            # `map`, which grows with the number of workers.
             least = max(_LEAST_SECONDS, chunk_seconds(self._n_jobs) / 2)
+            # joblib's target is the constant MIN_IDEAL_BATCH_DURATION (0.2 s). So scale the duration: a batch that has
+            # run for `least` seconds is reported to have met that target exactly.
             duration = self._latest_seconds * self.MIN_IDEAL_BATCH_DURATION / least
         super().batch_completed(batch_size, duration)
 

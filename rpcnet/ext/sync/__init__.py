@@ -174,8 +174,11 @@ def save_file(
     blocks and calls ``progress``.
     """
 
-    # The async `save_file` runs as a *job* in a Trio thread, while this thread waits and serves the job's *mailbox*, a
-    # queue of functions. The next two functions run in Trio, once `job` and `taken` have been created below.
+    # Two threads share the work:
+    # * A Trio thread runs `save` as a *job*. It reads the blocks from `taken`, and calls `report`.
+    # * This thread waits in `job.run`. Meanwhile it calls the functions that arrive in the job's *mailbox*, which is
+    #   how the user's `blocks` and `progress` run in this thread.
+    # `job` and `taken` are created below, before either of these two functions is called.
     def report(position: int) -> None:
         if progress is not None:
             job.mailbox.put(partial(progress, position))
@@ -183,11 +186,10 @@ def save_file(
     def save() -> Any:
         return rpcnet.save_file(path, taken, start=start, sha256=sha256, progress=report)
 
-    # A *bridge* starts jobs in a Trio thread. `own` is a client that connects to nothing, and only serves to provide
-    # such a thread. `opened` starts the thread, and returns its bridge and a client. `NEVER` means no deadline.
+    # `own` connects to nothing. It only provides a Trio thread, which is not started unless `own.opened` is called.
     with closing(OwnConnection(nullcontext, "no server")) as own:
-        # A handler uses the Trio thread of its own node instead. There, a transfer can replace an earlier transfer of
-        # the same file that has stalled.
+        # A *bridge* starts jobs in a Trio thread. A handler uses the bridge to its own node, because there a transfer
+        # can replace an earlier transfer of the same file that has stalled. `NEVER` means no deadline.
         bridge = serving_bridge() or own.opened(NEVER)[0]
         bridge.check()  # This raises if waiting would never end, as in the Trio thread itself.
         job = BridgedTask(bridge, "save_file", NEVER, save)
