@@ -23,14 +23,17 @@ The rules of this file:
 * A conversion stops at the first wrong value, and raises ``Mismatch``. Each enclosing container adds its index or key
   to the error's path, so nothing has to be converted a second time to find the place.
 
-Large values need care, for which all conversions of a method share one ``sizer``:
+A *bulky* value is so large that packing it would block the event loop. So packing takes up to two attempts, in each of
+which all conversions of a method share one ``sizer``:
 
-* An oversized message should fail early. So a long container is measured at intervals while it is packed.
-* A *bulky* value has so many elements that packing it would block the event loop. So packing counts the elements in
-  ``sizer.tally``, and raises ``Bulky`` before the count exceeds ``sizer.max_count``. The value is then packed again in
-  a thread, by conversions with ``sizer.is_for_bulky``; see ``bulky.py``.
-* In that thread, a list, set or dict is copied first, because other tasks may change it meanwhile. Long loops over
-  lists, sets and tuples are *paced*: they let other threads run, and stop if the call is cancelled.
+1. In the event loop, each container adds the number of its elements to ``sizer.tally.count``. It raises ``Bulky``
+   before that count would exceed ``sizer.max_count``.
+2. After ``Bulky``, the value is packed again in a thread, by conversions with ``sizer.is_for_bulky``; see ``bulky.py``.
+   They copy a list, set or dict first, because other tasks may change it meanwhile. Their long loops over lists, sets
+   and tuples are *paced*: the loops let other threads run, and stop if the call is cancelled.
+
+In both attempts, ``sizer.check`` measures the bytes of a long container at intervals while it is packed. So an
+oversized message fails early. In the event loop, that check also raises ``Bulky`` for a container with too many bytes.
 """
 
 from __future__ import annotations
@@ -281,9 +284,9 @@ def _list(name: str, accepted: Any, element: Conversion, sizer: MessageSizer) ->
             raise Bulky
         if sizer.is_for_bulky:
             value = list(value)  # Other tasks may change the original.
-        # The fast path: if no element needs a conversion, the list is packed data already. `_elements` only matters for
-        # a list that is longer than `HUGE`, so the comparison with `count` saves its call.
+        # Only a huge list needs pacing. `count` includes this list, so a low count saves the call of `_elements`.
         if element.exact.issuperset(map(type, value if count <= HUGE else _elements(value))):
+            # The fast path: no element needs a conversion, so the list is packed data already.
             sizer.tally.count = count
             return value
         return _pack_each(value, element, sizer)
@@ -299,8 +302,8 @@ def _list(name: str, accepted: Any, element: Conversion, sizer: MessageSizer) ->
 def _check_hashes(keys: list[Any], key: Conversion, check: Callable[[list[int]], None]) -> list[Any]:
     """Check the keys of a dict or the elements of a set before the container is filled, and return them.
 
-    A peer could choose numbers, or objects that hash like numbers, so that filling takes quadratic time. ``check`` is
-    the function from ``collisions.py`` for this kind of container.
+    A peer could choose numbers, or objects that hash like numbers, so that filling takes quadratic time. ``key`` is the
+    conversion that has unpacked the ``keys``. ``check`` is ``check_keys`` for a dict, and ``check_elements`` for a set.
     """
     if len(keys) <= MAX_COLLISIONS or _STRINGS.issuperset(map(type, _elements(keys))):
         return keys
@@ -463,8 +466,9 @@ def _collection(described: Annotation, plain: Conversion) -> Conversion:
     """Return the conversion of a class from ``collections``, given the conversion of the list or dict that is sent."""
     kind = described.type
     make = collection_maker(described)
-    # This attribute is not sent, so it must have the value that the receiver's object will get. For example, a deque
-    # with `maxlen=5` would arrive without a limit, and is rejected. A class without the attribute gives None twice.
+    # A deque's `maxlen` and a defaultdict's `default_factory` are not sent. So the sender's object must have the same
+    # setting as the object that the receiver will make. For example, a deque with `maxlen=5` would arrive without a
+    # limit, and is rejected. For the classes without such a setting, `pack` compares None with None.
     setting = "maxlen" if kind is collections.deque else "default_factory"
     expected = getattr(make(()), setting, None)
 
@@ -491,13 +495,13 @@ def _key(function: Callable[..., Any], *arguments: Any) -> Any:
 
 def _union(described: Annotation, members: Mapping[Any, Conversion]) -> Conversion:
     """Return the conversion of a union, given the conversion of each member by its annotation."""
-    tags = union_tags(described.arguments)
+    tags = union_tags(described.arguments)  # The tag of each member; empty if the union needs no tags.
     name = show(described.type)
     # With tags, even a plain value must be wrapped in a pair, so no type is exact.
     exact = frozenset[type]() if tags else frozenset(kind for member in members.values() for kind in member.exact)
     if tags:
-        # `_tagged_pack` selects the member by the value's class. If several members have that class, as two typed dicts
-        # do, `overlapping_pack` selects by the content instead.
+        # `_tagged_pack` selects the member by the value's class. `overlapping_pack` wraps it for the case that several
+        # members have the same class, as two typed dicts do, and then selects by the value's content.
         pack = overlapping_pack(members, tags, _tagged_pack(name, members, tags))
         return Conversion(exact, pack, _tagged_unpack(name, members, tags))
 
@@ -531,21 +535,25 @@ def members_by_wire(members: Collection[Any]) -> dict[type, Any]:
 
 
 def members_by_class(members: Collection[Any]) -> dict[type, Any]:
-    """Return the member of a union that packs the values of each class. Subclasses are not listed."""
+    """Return the member of a union that packs the values of each class. Subclasses are not listed.
+
+    For example, ``float | list[str]`` gives ``{float: float, int: float, list: list[str]}``.
+    """
     by_class = {kind: annotation for annotation in members for kind in runtime_types(annotation)}
     if float in members and int not in by_class:  # An int is accepted as a float, unless some member takes ints.
         by_class[int] = float
 
-    # A member such as `np.float64` also takes the builtin that it is sent as, here `float`. There are two exceptions:
-    # in `np.float64 | float`, the member `float` wins, and in `np.float64 | np.float32`, no member takes a `float`.
+    # A scalar of numpy or pandas also takes the builtin that it is sent as: the member `np.float64` takes a `float`.
     scalars = [(CUSTOM_TYPES[member].sent_as, member) for member in members if is_library_scalar(member)]
     builtins = [builtin for builtin, _ in scalars]
+    # The scalar must be the only one for its builtin: in `np.float64 | np.float32`, no member takes a `float`.
     scalar_by_builtin = {builtin: member for builtin, member in scalars if builtins.count(builtin) == 1}
-    if float in scalar_by_builtin and int not in builtins:
+    if float in scalar_by_builtin and int not in builtins:  # Here too, an int is accepted as a float.
         scalar_by_builtin[int] = scalar_by_builtin[float]
-    by_class = scalar_by_builtin | by_class
+    by_class = scalar_by_builtin | by_class  # In `np.float64 | float`, the member `float` keeps its own values.
 
-    # The pydantic model `Page[int]` also takes objects of the bare `Page`, unless there is a `Page[str]` too.
+    # The pydantic model `Page[int]` also takes objects of its *origin*, the bare `Page`, which `same_classes` returns.
+    # The model must be the only one with that origin: in `Page[int] | Page[str]`, no member takes a bare `Page`.
     bare = [(origin, annotation) for kind, annotation in by_class.items() for origin in same_classes(kind)]
     origins = [origin for origin, _ in bare]
     return by_class | {origin: annotation for origin, annotation in bare if origins.count(origin) == 1}

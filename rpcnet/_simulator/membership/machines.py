@@ -12,9 +12,16 @@ The rules of this file:
 * The table in ``docs/architecture.md`` lists the sender and the receivers of each event. Here an event is delivered
   immediately and in order, and events are never merged or lost.
 * A real node notices its own stalls through a *tick*, a timer that fires ten times per second and measures how late it
-  is. Simulating all ticks would be expensive, so a node normally has none. A stall causes one late tick, followed by
-  some minutes of punctual ticks, so that the measured values can decay.
+  is. Simulating all ticks would be expensive, so a node only has ticks in the cases that are listed below.
 * This is the only file of the simulator that connects the state machines.
+
+Ticks are simulated as follows:
+
+1. At first, a node has no ticks: ``_tick_at`` is infinite.
+2. ``stalled`` reports one late tick. Further ticks follow for some minutes, until ``_ticks_until``, so that the
+   measured values can decay. They report a lateness of 0, unless ``measure_ticks`` has been called.
+3. ``measure_ticks`` starts ticks without an end, for a node that is short of CPU time; only a later stall sets an end
+   again. From this call on, ``_measures_ticks`` is true, and every tick reports its real lateness.
 """
 
 from __future__ import annotations
@@ -117,7 +124,7 @@ class Machines:
         self._ticks_until = math.inf
         """The time after which no further tick is scheduled."""
         self._measures_ticks = False
-        """Whether ticks report their lateness, as after :meth:`measure_ticks`. The ticks after a stall report 0."""
+        """Whether ticks report their real lateness instead of 0."""
         # The time at which each state machine wants its next timer, as `next_timer` has last found it.
         self._swim_at = self._detector_at = self._partition_at = math.inf
         if nodes:
@@ -145,12 +152,13 @@ class Machines:
         """
         messages = [decode_standing(text) for text in strings if text[:1] in STANDING_KINDS]
         events = [event for message in messages for event in self.partition.hear(message, now)]
-        # A standing may cause events, whereas a proof message may cause effects that send an answer.
+        # A proof message may cause effects that send an answer.
         answers: list[Outcome] = []
         for text in strings:
             if text[:1] in PROOF_KINDS:
                 message = decode_proof_message(text)
                 answers += route_proof_message(self.swim, self.partition.prover, message, source, now)
+        # `_announce_halt` sends whatever these messages have put into the outbox of the partition machine.
         return [*events, *answers, *self._announce_halt(None, now)]
 
     def refused(self, address: str, now: float) -> Sequence[Outcome]:
@@ -181,10 +189,9 @@ class Machines:
     def _announce_halt(self, _event: ClusterEvent | None, now: float) -> Sequence[Outcome]:
         """Return the effects that send the output of partition detection to other nodes.
 
-        That is the news that this node has *halted* (is no longer writable) or resumed, and any standings and proofs.
-
-        The partition machine returns only events, and keeps its outgoing messages in an outbox. So this method must
-        follow every input of that machine: an event, a message or a timer.
+        Despite the name, these are all its messages: standings, proofs, and the news that this node has *halted* (is no
+        longer writable) or resumed. The partition machine returns only events, and keeps its messages in an outbox. So
+        this method must follow every input of that machine: an event, a message or a timer.
 
         ``_event`` is ignored. It lets this method be a listener, which runs after each event for partition detection.
         """
