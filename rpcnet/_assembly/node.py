@@ -23,7 +23,17 @@ A node tells the cluster about itself through its *record*, which gossip spreads
 services, its *boot id* (a number that grows with each restart), and its tags. Besides the application's tags, there are
 internal tags, which :meth:`NodeAssembly._publish_tags` adds.
 
-A method with ``@periodic`` usually runs on only one node of the cluster. That node is said to have the *turn*.
+A method with ``@periodic`` usually runs on only one node of the cluster. That node is said to have the *turn*. During a
+partition, a node is *writable* if it is on the side that may continue. Only a writable node runs periodic methods.
+
+The start passes these marks, each of which allows something more:
+
+1. ``_tasks`` sets ``_has_tasks``. From then on, new tags go to the membership task instead of into the first record.
+2. After ``_start_more``, the base class sets ``_has_started``. No periodic method runs before that.
+3. Only with ``LeaseQuorum`` and a required join, ``is_joining(bus)`` is true from ``_assemble`` to the end of
+   ``_after_start``. Meanwhile the node is not writable, and runs no periodic method.
+4. A node with seeds runs no periodic method until it has met another node, or the time ``_expects_peers_until`` has
+   come. That time is ``join_timeout`` seconds after ``_start_more``.
 
 ``self.running`` and ``self.here`` both return ``self``, after a check. ``running`` raises if the port is not open yet,
 and ``here`` also raises outside of the node's Trio run.
@@ -122,11 +132,8 @@ class NodeAssembly(ServerAssembly):
     """The file of ``Node(snapshot=...)``, which keeps the known nodes and the boot id across restarts."""
     _has_tasks = False
     """Whether the supervised tasks are being started or have started, so that membership can take commands."""
-    _joins_until = -math.inf
-    """Until this time, a node with seeds that knows no other node runs no periodic method, as it may yet meet others.
-
-    This is separate from ``is_joining(bus)``, which is only true with ``LeaseQuorum``, until the required join is done.
-    """
+    _expects_peers_until = -math.inf
+    """The time until which the node expects to meet other nodes; minus infinity if it has no seeds."""
 
     def __init__(
         self,
@@ -217,9 +224,8 @@ class NodeAssembly(ServerAssembly):
     async def _assemble(self, environment: Environment, security: Security) -> None:
         """Choose the name, open the port, create the node's first record, and prepare the join."""
         self.hub.thread = self.health.thread  # Subscriptions check that they are used in the node's own thread.
-        # During a partition, a node is *writable* if it is on the side that may continue. With StaticQuorum and
-        # LeaseQuorum, it also needs a *proof* of that: recent answers from a quorum of nodes. A proof expires, so
-        # code that reads `writable` needs the node's clock.
+        # With StaticQuorum and LeaseQuorum, a node is only writable while it has a *proof*: recent answers from a
+        # quorum of nodes. A proof expires, so code that reads `writable` needs the node's clock.
         self.bus.post(NodeTime(self.read_clock))
         # After `registry.wait_for` has returned with enough nodes, a program expects the node to be writable. So
         # that wait includes the proof.
@@ -261,8 +267,7 @@ class NodeAssembly(ServerAssembly):
         )
         self._joiner = Joiner(self.bus, self.endpoint, self.local, self.config, joining_rng)
         # Before its join, a node knows only itself. With LeaseQuorum, all members would then have answered, and the
-        # node would be writable without a lease. So it counts as not writable while `is_joining(bus)` is true,
-        # which is from here until `_after_start` posts `is_pending=False`.
+        # node would be writable without a lease. To prevent that, this post makes `is_joining(bus)` true.
         if self._must_join and isinstance(self.config.partition.strategy, LeaseQuorum):
             self.bus.post(RequiredJoin(is_pending=True))
 
@@ -337,14 +342,15 @@ class NodeAssembly(ServerAssembly):
     def _with_periodic(self, tags: Mapping[str, str]) -> dict[str, str]:
         """Return tags plus an internal tag with the periodic methods that this node offers to run.
 
-        Most periodic methods run on only one node of the cluster. All nodes read these tags to agree on which node has
-        the *turn* for each method. Methods that run on every node are not listed.
+        All nodes read this tag to agree on which node has the turn for each method. Methods that run on every node are
+        not listed.
         """
         methods = [handler.definition for handler in self.table.periodic.values()]
         names = {method.full_name for method in methods if method.schedule and not method.schedule.on_each}
         # `self._periodic` makes the periodic calls. It is None until the tasks start; the port may not be open then.
         if self._periodic is not None and self.endpoint.draining.is_set():
-            # A draining node takes no more turns. It lists what it is still running, so that no other node starts that.
+            # A draining node takes no more turns. In another tag, it lists the methods that it is still running, so
+            # that no other node starts them.
             return with_periodic(tags, names & self._periodic.running, RUNNING_TAG)
         return with_periodic(tags, names)
 
@@ -359,12 +365,10 @@ class NodeAssembly(ServerAssembly):
         return not self._has_started or is_joining(self.bus)
 
     def _is_writable(self) -> bool:
-        """Return whether periodic methods may run as far as partitions are concerned.
-
-        During the start, the result is always True, so that no missing quorum is reported. ``_has_turn`` prevents the
-        runs at that time.
-        """
-        return self._is_starting or self.membership.writable
+        """Return False if periodic methods must be skipped, with a warning, because the node lacks its quorum."""
+        if self._is_starting:
+            return True  # It is too early for the warning, and `_has_turn` prevents the runs anyway.
+        return self.membership.writable
 
     def _has_turn(self, method: MethodDefinition) -> bool:
         """Return whether this node should run a periodic method now."""
@@ -372,7 +376,7 @@ class NodeAssembly(ServerAssembly):
             return False
         snapshot = self.registry.snapshot()
         is_alone = len(snapshot.nodes) == 1
-        if is_alone and trio.current_time() < self._joins_until:
+        if is_alone and trio.current_time() < self._expects_peers_until:
             return False  # The node is about to meet the others, and one of them may have the turn.
         if method.schedule is not None and method.schedule.on_each:
             return True
@@ -475,7 +479,7 @@ class NodeAssembly(ServerAssembly):
         book = self._book
         # The book is true if it has any source of seeds. Only then does the node expect to meet other nodes.
         if book:
-            self._joins_until = trio.current_time() + self.config.join_timeout
+            self._expects_peers_until = trio.current_time() + self.config.join_timeout
         await nursery.start(self._follow_readiness)
         nursery.start_soon(self._failures.run, self.endpoint.calls, self._announce, name="rpcnet failing methods")
         if self._file is not None:

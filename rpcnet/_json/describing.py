@@ -7,6 +7,18 @@ For example, the parameter ``limit: Annotated[int, Field(ge=1)] = 10`` gets this
 Many functions take an annotation in two forms. ``annotation`` is the simplified form that the codecs use. ``written``
 is the form in the source code, which still has all metadata, such as descriptions and serializers.
 
+A *whole* is an entire parameter, result or error. A *serializer* is a function of the application with which pydantic
+writes a value. A class or a field ``is_customised`` if pydantic must write it, for example because of a serializer.
+The methods of ``_Describer`` descend from a whole to its parts in this order::
+
+    _whole        passes the whole to pydantic if the style allows that and pydantic can convert it
+    _value        passes a value of a result to pydantic if its annotation has a serializer
+    _type         adds the constraints and descriptions from the metadata
+    _bare_type    selects by the kind of type; calls `_type` for elements, and `_named` for classes and enums
+    _named        stores the schema of a class or an enum once, and returns a reference to that schema
+    _class        lists the fields
+    _field        passes a field to pydantic, or starts again at `_value` or `_type`
+
 The rules of this file:
 
 * A class has two schemas: one for requests (``is_input``), and one for results, which matches what ``writers.py``
@@ -155,7 +167,7 @@ class _Describer:
             # There is only an adapter if the annotation uses pydantic, and pydantic can convert all of it.
             adapter = whole_adapter(annotation, written) if self._style is Style.FASTAPI else None
             if adapter is None:
-                return self._value(annotation, written, is_input=is_input, is_outside_model=True), False
+                return self._value(annotation, written, is_input=is_input, may_have_serializer=True), False
             return self._from_pydantic(adapter, is_input=is_input) | _notes(written), True
         except Exception as error:  # noqa: BLE001 - classes may describe themselves with code of their own
             logger.warning("%s: OpenAPI cannot describe a type: %r", method.full_name, error)
@@ -205,8 +217,8 @@ class _Describer:
                 ref_template=REFERENCES + "{model}",
                 schema_generator=_generator(),
             )
-            # `json_data` turns both into plain JSON data. Its style only decides about floats: `Style.FASTAPI` leaves
-            # no NaN or infinity in the schemas. `roots` has only one entry.
+            # `roots` has one entry, so the list is [root schema, named schemas]. `json_data` makes plain JSON of it.
+            # `Style.FASTAPI` is passed for either style of the gateway, because it leaves no NaN or infinity.
             self._generated[adapter, is_input] = json_data(
                 [*roots.values(), definitions.get("$defs", {})], Style.FASTAPI
             )
@@ -223,17 +235,16 @@ class _Describer:
 
     # --- schemas that rpcnet generates
 
-    def _value(self, annotation: Any, written: Any, *, is_input: bool, is_outside_model: bool) -> Schema:
+    def _value(self, annotation: Any, written: Any, *, is_input: bool, may_have_serializer: bool) -> Schema:
         """Return the schema of a value, which is pydantic's if the annotation has a serializer.
 
-        ``is_outside_model`` is true for every value but a declared field of a pydantic class. This method must then
-        look for a serializer in ``written``. For the fields of pydantic classes, ``_field`` has done so already.
+        ``may_have_serializer`` is false for the fields of a pydantic class, whose serializers ``_field`` has handled.
         """
-        adapter = customising_adapter(written) if is_outside_model and not is_input else None
+        # A serializer only affects results.
+        adapter = customising_adapter(written) if may_have_serializer and not is_input else None
         if adapter is not None:
             return self._from_pydantic(adapter, is_input=False) | _notes(written)
-        # Prefer the written annotation, which has more information. `_type` will pass it to `describe`, so make that
-        # call on trial, only to see whether it raises.
+        # The written annotation has more information, but `_type` can only use it if `describe` accepts it.
         try:
             describe(_without_unset(outermost(written)[0]))
         except Exception:  # noqa: BLE001 - its metadata cannot be hashed, or it has a type variable
@@ -305,16 +316,15 @@ class _Describer:
         layout = layout_of(described, self._style)  # how the class and its fields appear in JSON
         is_fastapi = self._style is Style.FASTAPI
         is_root = is_root_model(described.type)  # Such a model has one field, `root`, and its JSON is that field alone.
-        # `is_customised` means that the application has defined a serializer. Only pydantic knows what that writes.
+        # Only pydantic knows the JSON that it writes for a customised class.
         if not is_input and (layout.is_customised or (is_root and layout.fields["root"].is_customised)):
             return self._from_pydantic(layout.adapter, is_input=False)
 
         # Describe the fields, under the keys that they have in the JSON.
-        if is_input:
-            fields = {
-                field.aliases[0] if field.aliases and is_fastapi else name: field
-                for name, field in layout.fields.items()
-            }
+        if is_input and is_fastapi:
+            fields = {field.aliases[0] if field.aliases else name: field for name, field in layout.fields.items()}
+        elif is_input:
+            fields = dict(layout.fields)
         else:
             fields = {field.key: field for field in layout.fields.values() if not field.is_excluded}
         properties = {key: self._field(field, layout, is_input=is_input) for key, field in fields.items()}
@@ -338,7 +348,7 @@ class _Describer:
             return tuple_schema(list(properties.values())) | {"minItems": len(required)}
         schema = object_schema(properties, required, is_input=is_input)
         if (extra := extra_of(described)) is not None:
-            extra_schema = self._value(extra, written_extra(described), is_input=is_input, is_outside_model=True)
+            extra_schema = self._value(extra, written_extra(described), is_input=is_input, may_have_serializer=True)
             schema["additionalProperties"] = extra_schema or True  # An empty schema allows anything, as True does.
         return schema
 
@@ -349,15 +359,18 @@ class _Describer:
         ``layout.adapter`` is None unless the class is one of pydantic's.
         """
         annotation = field.field.annotation
-        if field.field.delegate is not None or (field.is_customised and not is_input):
-            # pydantic converts the field: rpcnet has no converter for its type, or a serializer writes it in results.
+        only_pydantic_converts = field.field.delegate is not None  # rpcnet has no converter for the field's type.
+        if only_pydantic_converts or (field.is_customised and not is_input):
             schema = self._from_pydantic(layout.adapter, is_input=is_input, field=field.key)
         elif field.field.declared is not None:
             # The field is sent as a narrower type than the class declares, such as `str` for `str | Callable`. Describe
             # the type that is sent, but keep the description and the examples from the source.
             schema = self._type(annotation, (), is_input=is_input) | _notes(field.written)
         else:  # an ordinary field
-            schema = self._value(annotation, field.written, is_input=is_input, is_outside_model=layout.adapter is None)
+            is_pydantic_class = layout.adapter is not None
+            schema = self._value(
+                annotation, field.written, is_input=is_input, may_have_serializer=not is_pydantic_class
+            )
         # A serializer of the field, or of the whole class (`layout`), may hide the value, and so the default.
         is_hidden = field.is_excluded or field.is_customised or layout.is_customised or field.exclude_if is not None
         return schema if is_hidden else schema | self._default(field.default, annotation, field.written)
@@ -451,8 +464,8 @@ def _generator() -> type:
             is_hidden = schema.get("serialization_exclude") or schema.get("serialization_exclude_if")
             if is_hidden or (isinstance(default, float) and not math.isfinite(default)):  # JSON has no such floats.
                 json_schema.pop("default", None)
-            # `is_customised` would also report a class whose settings change the format of dates, which hides nothing.
-            # With `{}` in place of those settings, it only reports serializers.
+            # Only serializers matter here, so `{}` replaces the settings of the class. With the real settings,
+            # `is_customised` would also report a changed format of dates, which hides nothing.
             elif "default" in json_schema and self._schema.is_customised(schema["schema"], {}):
                 del json_schema["default"]
             return json_schema

@@ -14,9 +14,17 @@ The main test collects *evidence* against a node (Page's CUSUM test):
 * Each ejected node raises the evidence that is needed for the next one. But once a node is ejected, a further node that
   fails six times in a row is ejected too, so that the last nodes of a shared outage do not get all calls.
 
-Refusals and calls with a key have tests of their own; see ``_only_refuses`` and ``_fails_all_keys``. A *refusal* is an
-error status that a handler raises as a regular answer, such as ``ResourceExhausted``. A *key* routes a call to the one
-node that has the key's state, the key's *owner*.
+Refusals and calls with a key have tests of their own. A *refusal* is an error status that a handler raises as a regular
+answer, such as ``ResourceExhausted``. A *key* routes a call to the one node that has the key's state, the key's
+*owner*. Each test has its own counters in the node's ``_Suspect``:
+
+| failure       | test                   | counters                             | a success ...                    |
+| ------------- | ---------------------- | ------------------------------------ | -------------------------------- |
+| without a key | ``_judge_failure``     | ``evidence``, ``in_a_row``           | lowers evidence, resets in_a_row |
+| with a key    | ``_judge_key``         | ``n_keys``, ``keys_fail_since``      | resets both                      |
+| refusal       | ``_judge_refusal``     | ``refusals``                         | resets it                        |
+
+If a success leaves no evidence, the ``_Suspect`` is deleted.
 
 The other rules of this file:
 
@@ -50,10 +58,11 @@ _BROKEN_SHARE = 0.5  # This is assumed of a broken node.
 _EVIDENCE = 6.0
 """The evidence that ejects a node: the logarithm of how much likelier its outcomes are if it is broken."""
 _EVIDENCE_PER_EJECTED = 2.0  # The threshold rises by this much for each ejected node, up to three nodes.
-_HOPELESS_RUN = 6
-"""Once some node is ejected, this many failures in a row eject another node. Refusals are judged in runs this long."""
+_SHARED_OUTAGE_RUN = 6
+"""Once some node is ejected, this many failures in a row eject another node."""
+_REFUSALS_PER_TEST = 6  # A node is compared with its peers each time that it has refused this many more calls.
 _BY_CHANCE = 1e-6  # A run of refusals ejects a node if it is less probable than this.
-_DOUBTED_PAUSE = 1 / 16
+_EARLY_TRIAL_SHARE = 1 / 16
 """If an ejection may have another explanation, the node gets its trial after this share of its pause."""
 _LOW_RATE = 10.0
 """The calls per second up to which ``_EVIDENCE`` and ``_FIRST_PAUSE`` apply unchanged."""
@@ -81,7 +90,7 @@ class _Suspect:
     """The failures of calls without a key since the last success."""
     pause: float = 0.0
     """The length of its latest pause; 0 if it has not been ejected."""
-    keys: int = 0
+    n_keys: int = 0
     """How many different keys have failed since the last success."""
     keys_fail_since: float = math.inf
     """When the first of those keys failed."""
@@ -125,9 +134,9 @@ class Outliers:
         if self._suspects and (suspect := self._suspects.get((node.id, node.boot_id))) is not None:
             if max(suspect.in_a_row, suspect.refusals) > 1:
                 # This node has recovered by itself, so the requests may have been bad, also on the ejected nodes.
-                self._ejections.reconsider(self._method, now, after=_DOUBTED_PAUSE)
+                self._ejections.reconsider(self._method, now, after=_EARLY_TRIAL_SHARE)
             suspect.in_a_row = 0
-            suspect.keys = 0
+            suspect.n_keys = 0
             suspect.refusals = 0
             suspect.keys_fail_since = math.inf
             # A success removes evidence, because a broken node succeeds only half as often: this adds ln(0.5) = -0.7.
@@ -153,11 +162,9 @@ class Outliers:
             is_repeatable: whether a failed call of this method is retried on another node.
         """
         ejection = self._ejections.get(node, self._method)
-        suspect = self._suspect(node)
-        # A call's *tie* says how firmly it belongs to one node: `NONE` (no key) < `KEY` < `STRICT_KEY`. An ejection
-        # diverts all calls up to a certain tie, which is its field `breaks`. The variable `tie` becomes that field of
-        # the new ejection. After a failure without a key, calls with a key still go to the node. After the failure
-        # of a key, all calls avoid the node.
+        suspect = self._ensure_suspect(node)
+        # Which calls will avoid the node if this failure ejects it? With `Tie.NONE`, only the calls without a key do.
+        # With the greater `Tie.STRICT_KEY`, all calls do. An ejection keeps this value in its field `breaks`.
         tie = Tie.NONE if key is None else Tie.STRICT_KEY
         if ejection is not None and ejection.breaks >= tie:
             # The node is already ejected for calls like this one.
@@ -168,12 +175,12 @@ class Outliers:
             # A failed trial ejects the node again, without any further evidence.
             suspect.pause = ejection.pause
             tie = ejection.breaks
-        elif not self._convicts(node, suspect, reason, key, now):
+        elif not self._judge(node, suspect, reason, key, now):
             # The evidence does not suffice, so the node stays in use.
             if reason is Reason.TIMEOUTS:
                 # A node that is in use has missed a deadline. It may be overloaded because it gets the calls of the
                 # ejected nodes, and these may only have been overloaded too. So their trials come sooner.
-                self._ejections.reconsider(self._method, now, after=_DOUBTED_PAUSE)
+                self._ejections.reconsider(self._method, now, after=_EARLY_TRIAL_SHARE)
             return
 
         # Eject the node. Its pause doubles with each ejection, and starts shorter if calls are frequent.
@@ -198,26 +205,26 @@ class Outliers:
             # The node was ejected for errors or slowness, and has now given a regular answer.
             self.succeeded(node, begun, now)
 
-    def _suspect(self, node: NodeInfo) -> _Suspect:
+    def _ensure_suspect(self, node: NodeInfo) -> _Suspect:
         """Return the record of a node's failures, and create it if there is none."""
         suspect = self._suspects[node.id, node.boot_id] = self._suspects.get((node.id, node.boot_id)) or _Suspect()
         return suspect
 
-    def _convicts(self, node: NodeInfo, suspect: _Suspect, reason: Reason, key: str | None, now: float) -> bool:
+    def _judge(self, node: NodeInfo, suspect: _Suspect, reason: Reason, key: str | None, now: float) -> bool:
         """Count a failure with the test for its kind, and return whether the node must be ejected."""
         if reason is Reason.REFUSALS:
-            return self._only_refuses(node, suspect, now)
-        return self._fails_more(node, suspect, now) if key is None else self._fails_all_keys(node, suspect, key, now)
+            return self._judge_refusal(node, suspect, now)
+        return self._judge_failure(node, suspect, now) if key is None else self._judge_key(node, suspect, key, now)
 
-    def _only_refuses(self, node: NodeInfo, suspect: _Suspect, now: float) -> bool:
+    def _judge_refusal(self, node: NodeInfo, suspect: _Suspect, now: float) -> bool:
         """Count a refusal; return whether the node's run of refusals is too long to be chance, given its peers.
 
         A refusal is a regular answer, so refusals only eject a node that gives nothing else.
         """
         self._refused.append((node, now, None))
         suspect.refusals += 1
-        if suspect.refusals % _HOPELESS_RUN:
-            return False  # Refusals can be frequent, so the comparison below is only made for every sixth one.
+        if suspect.refusals % _REFUSALS_PER_TEST:
+            return False  # Refusals can be frequent, so most of them skip the comparison below.
         # `_recent` and `_refused` each keep a window of the latest attempts, and a full window has lost its older
         # entries. So the two may reach back to different times. Only the period that both cover is compared.
         full_windows = [window for window in (self._recent, self._refused) if len(window) == _WINDOW]
@@ -228,7 +235,7 @@ class Outliers:
         # If the node were like its peers, its run of refusals would have the probability ``share**refusals``.
         return share <= _BROKEN_SHARE and share**suspect.refusals < _BY_CHANCE
 
-    def _fails_all_keys(self, node: NodeInfo, suspect: _Suspect, key: str, now: float) -> bool:
+    def _judge_key(self, node: NodeInfo, suspect: _Suspect, key: str, now: float) -> bool:
         """Count the failure of a key; return whether the node keeps failing different keys while its peers work.
 
         Moving keys to another node loses their state. So a node keeps its keys until ``_MIN_KEYS`` different keys have
@@ -238,18 +245,19 @@ class Outliers:
         if now >= self._failed_keys.get(key, -math.inf) + MAX_PAUSE:
             self._failed_keys.renew(key, now)
             self._recent.append((node, now, None))
-            suspect.keys += 1
+            suspect.n_keys += 1
             suspect.keys_fail_since = min(suspect.keys_fail_since, now)
-        if suspect.keys < _MIN_KEYS or now < suspect.keys_fail_since + KEYS_STAY:
+        if suspect.n_keys < _MIN_KEYS or now < suspect.keys_fail_since + KEYS_STAY:
             return False
-        # Peers in the same state do not count, or two broken nodes would excuse each other.
-        alike = {node_id for (node_id, _), record in self._suspects.items() if record.keys >= _MIN_KEYS}
+        # Leave out all nodes that fail many keys, as this node does, or two broken nodes would excuse each other.
+        alike = {node_id for (node_id, _), record in self._suspects.items() if record.n_keys >= _MIN_KEYS}
         outcomes = [took for peer, end, took in self._recent if end >= suspect.keys_fail_since and peer.id not in alike]
         # The peers work if their failures are rare, compared both with their own attempts and with this node's keys.
         # For example, if up to ten keys have failed here, the peers must have had no failure at all since the first.
-        return len(outcomes) >= _MIN_RESULTS and outcomes.count(None) < _RARE_SHARE * min(len(outcomes), suspect.keys)
+        n_attempts = len(outcomes)
+        return n_attempts >= _MIN_RESULTS and outcomes.count(None) < _RARE_SHARE * min(n_attempts, suspect.n_keys)
 
-    def _fails_more(self, node: NodeInfo, suspect: _Suspect, now: float) -> bool:
+    def _judge_failure(self, node: NodeInfo, suspect: _Suspect, now: float) -> bool:
         """Add the evidence of a failure; return whether the node fails clearly more often than its peers."""
         self._recent.append((node, now, None))
         n_ejected = [method for _, _, method in self._ejections.current].count(self._method)
@@ -261,7 +269,7 @@ class Outliers:
         # Because of the cap, "equal" means "reached". A failure that is as likely on the peers (a step of 0)
         # never suffices.
         has_enough_evidence = step > 0 and suspect.evidence == needed
-        is_in_shared_outage = n_ejected > 0 and suspect.in_a_row >= _HOPELESS_RUN
+        is_in_shared_outage = n_ejected > 0 and suspect.in_a_row >= _SHARED_OUTAGE_RUN
         return has_enough_evidence or is_in_shared_outage
 
     def _pace(self, now: float) -> float:
@@ -272,7 +280,7 @@ class Outliers:
 
     def fails_several_keys(self, node: NodeInfo) -> bool:
         """Return whether a node has failed for several keys since its last success, so one key is not the cause."""
-        return self._suspect(node).keys > 1
+        return self._ensure_suspect(node).n_keys > 1
 
     def is_ejected(self, node: NodeInfo) -> bool:
         """Return whether a node is avoided for this method, for any reason."""
