@@ -119,6 +119,10 @@ class Dispatcher:
     Each woken task calls :meth:`claim_lead`, which accepts the offer, so the first task to run becomes the leader. If
     its handler suspends, the lead is offered again, and the next woken task accepts. A task that finds no offer parks.
 
+    ``_woken`` counts the woken tasks that have not run yet. Tasks that were woken together share one slice, which lasts
+    until ``_slice_ends``. After that, they decline the offer and park, so that the scheduler gets a turn. Only the last
+    of them still accepts, because the lead would otherwise stay reserved for nobody.
+
     Args:
         nursery: runs the tasks.
         pump: reads and flushes the port.
@@ -237,10 +241,10 @@ class Dispatcher:
         if self.calls.room <= 0:  # the server has filled up or ended meanwhile
             self.hand_over_lead(None)
             return
-        # `claims_calls` is true in a worker process, which is *paced*: it starts only one call in each iteration of the
-        # loop. If that call holds the GIL or crashes the process, the node can still give the unstarted calls to other
-        # processes. The threads must know that: unless `is_paced` is set, they only accept a call without a task if no
-        # other calls are queued.
+        # A worker process is *paced*: it starts only one call in each iteration of the loop. If that call holds the GIL
+        # or crashes the process, the node can still give the unstarted calls to other processes.
+        # `claims_calls` is true in a worker process. Setting `is_paced` lets the threads accept a call without a task
+        # even while other calls are queued.
         is_paced = self._threads.is_paced = self._threads.claims_calls
         try:
             running, is_behind = self.run_slice(CALLBACK, 1 if is_paced else SLICE_CALLS)
@@ -307,13 +311,13 @@ class Dispatcher:
     def claim_lead(self) -> bool:
         """Let a woken task try to become the leader, and return whether it has.
 
-        The task fails if another task has accepted the offer first. It also fails if the tasks that were woken together
-        have used up their slice, because the scheduler should then get a turn.
+        The task fails if another task has accepted the offer first, or if the slice of the woken tasks is over.
         """
         self._woken -= 1
-        # The last of the woken tasks ignores the end of the slice, or the offered lead would be left to nobody.
-        if not self._offers_lead or (self._woken and self.calls.watch.clock() > self._slice_ends):
+        if not self._offers_lead:
             return False
+        if self._woken and self.calls.watch.clock() > self._slice_ends:
+            return False  # Leave the offer to the last of the woken tasks.
         self._offers_lead = False
         return True
 
@@ -336,7 +340,11 @@ class Dispatcher:
             self.lead.give_up()
 
     def run_slice(self, starter: Starter = TRIO_TASK, most: int = SLICE_CALLS) -> tuple[RunningCall | None, bool]:
-        """Start calls until the queue is empty, the slice is over, or a handler suspends.
+        """Start calls until the queue is empty, the slice is over, the node is full, or a handler suspends.
+
+        Args:
+            starter: who leads. A callback also stops before the first call that needs a task.
+            most: the maximum number of calls in this slice.
 
         Returns:
             The call whose handler has suspended, if any, and whether the leader is behind, so that it has to pause.
@@ -375,8 +383,9 @@ class Dispatcher:
                 threads.wait_briefly(may_block=running is None)
 
         # The leader must pause if calls remain, or if it has used up its slice. After a suspension, the slice does not
-        # matter, because this task is about to wait anyway. The shedder is told when `is_behind` changes.
+        # matter, because this task is about to wait anyway.
         is_behind = bool(waiting) or (running is None and now > pause_at)
+        # Tell the shedder if that has changed.
         if is_behind and not shedder.is_behind:
             shedder.fall_behind()
         elif shedder.is_behind and not is_behind:
@@ -456,6 +465,16 @@ class Dispatcher:
 class _HandlerTask:
     """One Trio task, which runs handlers and may be the leader.
 
+    The task is in one of three states::
+
+                   _leads   _running    method     next state
+        resting    False    None        `_rest`    leading, once it gets the lead
+        leading    True     None        `_lead`    driving if a handler suspends, and otherwise resting
+        driving    False    the call    `_drive`   resting, once the call has ended
+
+    A cancelled call also ends the task's cancel scope. :meth:`turn` then answers that call and returns, and the
+    dispatcher calls ``turn`` again. So ``turn`` spans the life of one scope, and not a turn of the scheduler.
+
     Args:
         dispatcher: its dispatcher.
         first: a call to run before waiting to become the leader; without one, the task was started to lead.
@@ -530,8 +549,9 @@ class _HandlerTask:
         dispatcher = self._dispatcher
         calls = self._calls
         lead = dispatcher.lead
-        # Lead for as long as the first waiting call is not for the asyncio dispatcher.
-        while not (dispatcher.asyncio is not None and lead.waiting and dispatcher.asyncio.takes(lead.waiting[0])):
+        while True:
+            if dispatcher.asyncio is not None and lead.waiting and dispatcher.asyncio.takes(lead.waiting[0]):
+                break  # The first waiting call is for the asyncio dispatcher, which `on_calls` makes the leader.
             running, is_behind = dispatcher.run_slice()
             if running is not None:
                 # A handler has suspended. It keeps this task, and `_drive` hands the lead over.
@@ -548,8 +568,7 @@ class _HandlerTask:
                 lead.pump.finish()
                 await lead.pump.wait_and_read()
             else:
-                break
-        # Either the queue is empty and the pump reads the port, or `on_calls` lets the asyncio dispatcher lead.
+                break  # The queue is empty, and the pump reads the port.
         self._leads = False
         lead.give_up()
         dispatcher.on_calls()

@@ -29,7 +29,7 @@ The main rules:
 * A node whose probes fail everywhere is probably cut off itself (*isolated*), and makes no accusations
   (``evidence.py``).
 * When this node stalls, answers may be waiting unread in its socket. So the clocks of its cycles and suspicions pause,
-  and the node reads its socket before it decides anything (``_discard_measurements``).
+  and the node reads its socket before it decides anything (``_pause_for_stall``).
 * On an overloaded machine, suspects have more time, unless their port is closed, which no overload explains. If a
   suspect has announced stalls of its own, the longest of them is added to its time.
 
@@ -39,6 +39,7 @@ reloads it. The cost of an event, a timer or a snapshot never grows with the num
 
 from __future__ import annotations
 
+import enum
 import math
 from collections.abc import Iterable
 from functools import partial
@@ -108,8 +109,26 @@ _MAX_SLOWDOWN = 4  # Stalls of this node lengthen its periods by at most this fa
 _SEVERE_STALL = 2.0  # Seconds. A longer stall of this node means that its machine is severely overloaded.
 
 
+class _Refusal(enum.Enum):
+    """What a refusal has turned out to mean. A member that advertises a wrong address is refused although it runs."""
+
+    REPORTED = enum.auto()
+    """An accuser has met a refusal, which counts as evidence."""
+    DISPROVED = enum.auto()
+    """The same process has recovered afterwards, so its refusals are ignored until it restarts."""
+
+
 class DetectorMachine:
     """One node's judgement of the other members.
+
+    If a timer or the tick (``_tick_at``) is overdue, this node itself runs late, and answers may be waiting unread in
+    its socket. There are three degrees::
+
+        overdue by more than    consequence
+        1/20 of a period        The decision that is due waits once, for `_grace`. Its `is_postponed` records that.
+        1/4 of a period         This is a stall. All clocks pause, nothing is judged before `_judge_from`, and the
+                                next periods are longer, by the factor `_prober.slowdown`.
+        `pause_tolerance`       As for any stall, but the clocks of the suspicions restart.
 
     Args:
         gossip: the gossip settings, which tell how fast a refutation spreads.
@@ -127,24 +146,17 @@ class DetectorMachine:
         self._judge_from = now
         """After a stall, nothing is judged before this time, so that the waiting datagrams are read first."""
         self._tick_at = math.inf
-        """When the next tick is due, which is a regular timer that only serves to notice stalls."""
+        """When the next tick is due; infinity until a tick is expected, at the start and again after a stall."""
         self._peers = Peers()
         self._suspicions = SuspicionTable(_RECHECK_LEAD * config.probe_interval)
         self._prober = Prober(config=config, peers=self._peers, suspicions=self._suspicions, rng=rng, now=now)
         self._schedule = ProbeSchedule(self._peers, config.probe_interval, rng)
         self._evidence = Evidence(local_id, self._peers, self._suspicions)
         self._isolation = self._evidence.isolation
-        self._refused: dict[str, tuple[int, bool]] = {}
-        """The members that were accused because of a refusal, each as ``(boot id, is alive anyway)``.
+        self._refused: dict[str, tuple[int, _Refusal]] = {}
+        """The members that were accused because of a refusal, each with the boot id of the accused process.
 
-        The address that a member advertises may be wrong, so that its port seems closed although the member runs. An
-        entry detects that in two steps:
-
-        1. ``(boot id, False)``: an accuser has met a refusal. :meth:`_handle_accusation` sets this.
-        2. ``(boot id, True)``: the same process has recovered afterwards. :meth:`_on_alive` sets this. From then on,
-           :meth:`_is_beyond_refusals` is true, and the member's refusals are ignored until it restarts.
-
-        The entry outlasts a verdict, because a failed member may still recover. It is removed when the member leaves or
+        An entry outlasts a verdict, because a failed member may still recover. It is removed when the member leaves or
         is forgotten.
         """
         self._links = LinkMonitor(local_id, config.probe_interval)
@@ -245,7 +257,7 @@ class DetectorMachine:
                 self._links.heard(node_id)
                 self._links.answered_directly(node_id)
                 self._prober.end(node_id)
-                self._succeed(node_id, now)
+                self._record_answer(node_id, now)
             case _:
                 return self._handle_signal(event, now)
         return []
@@ -257,8 +269,8 @@ class DetectorMachine:
         if has_recovered and node.id in self._suspicions:
             self._counters.false_suspicions += 1
         self._keep(node, now)
-        if has_recovered and self._refused.get(node.id) == (node.boot_id, False):
-            self._refused[node.id] = (node.boot_id, True)  # It is alive in spite of its closed port.
+        if has_recovered and self._refused.get(node.id) == (node.boot_id, _Refusal.REPORTED):
+            self._refused[node.id] = (node.boot_id, _Refusal.DISPROVED)  # It is alive in spite of its closed port.
         self._suspicions.close(node.id)
         self._evidence.clear(node.id)
         if isinstance(event, NodeJoined):
@@ -272,7 +284,7 @@ class DetectorMachine:
                 was_asked = self._handle_nack(event, now)
                 if was_asked and event.helper in self._peers:
                     self._evidence.answered(event.helper)  # The helper got no answer, but is alive itself.
-            case ProbeRefused(node_id=node_id) if node_id in self._peers and not self._is_beyond_refusals(node_id):
+            case ProbeRefused(node_id=node_id) if node_id in self._peers and not self._ignores_refusals_of(node_id):
                 # A refusal only counts within a cycle, and never starts one. Otherwise each helper that is refused too
                 # would ask helpers of its own.
                 self._prober.refuse(node_id, now)
@@ -300,18 +312,18 @@ class DetectorMachine:
                 self._overload.record_handler(event.handler, event.seconds, now)
         return []
 
-    def _is_beyond_refusals(self, node_id: str) -> bool:
+    def _ignores_refusals_of(self, node_id: str) -> bool:
         """Return whether a member's refusals are ignored, because it is alive although its advertised port is closed.
 
         That is the case if it was suspected because of refusals, and has then recovered. From then on its refusals
         neither start a suspicion nor hasten a verdict.
         """
         member = self._peers.get(node_id)
-        return member is not None and self._refused.get(node_id) == (member.boot_id, True)
+        return member is not None and self._refused.get(node_id) == (member.boot_id, _Refusal.DISPROVED)
 
     def _handle_nack(self, event: ProbeNacked, now: float) -> bool:
         """Process a helper's report that it got no answer either; return whether that helper had been asked."""
-        is_refused = event.refused and not self._is_beyond_refusals(event.node_id)
+        is_refused = event.refused and not self._ignores_refusals_of(event.node_id)
         return self._prober.handle_nack(attrs.evolve(event, refused=is_refused), now)
 
     def _keep(self, node: NodeInfo, now: float) -> None:
@@ -370,11 +382,12 @@ class DetectorMachine:
         self._counters.suspicions += 1
         if self._local_id in event.accusers:
             return []  # This node has just probed the member, which is why it accuses it.
-        if event.accusers and not is_confirmer(
+        # Only the confirmers check a suspicion. But if the suspicion has no accusers, every node checks it.
+        must_check = not event.accusers or is_confirmer(
             node.id, node.boot_id, node.incarnation, confirmer_id=self._local_id, n_members=self._n_members
-        ):
+        )
+        if not must_check:
             return []
-        # This node is a confirmer, or the suspicion has no accusers, in which case every node checks it.
         return self._probe(node.id, now)
 
     def _handle_accusation(self, event: Accused, now: float) -> None:
@@ -383,9 +396,9 @@ class DetectorMachine:
         if suspicion is None or (suspicion.boot_id, suspicion.incarnation) != (event.boot_id, event.incarnation):
             return
         at = max(now, self._judge_from)  # The evidence may make the verdict due, which must wait after a stall.
-        is_refused = event.refused and not self._is_beyond_refusals(event.node_id)
+        is_refused = event.refused and not self._ignores_refusals_of(event.node_id)
         if is_refused:
-            self._refused[event.node_id] = (event.boot_id, False)
+            self._refused[event.node_id] = (event.boot_id, _Refusal.REPORTED)
         self._suspicions.accuse(event.node_id, event.accuser, event.phi, at, refused=is_refused)
         if self._isolation.is_on:
             # If other nodes accuse the same members, this node is not cut off after all.
@@ -409,7 +422,7 @@ class DetectorMachine:
             case Answer.NOTHING:
                 return []  # The answer belongs to no ping that is remembered.
         # An answer through a helper gets here too: it shows that the member is alive, but says nothing about the link.
-        self._succeed(event.node_id, now)
+        self._record_answer(event.node_id, now)
         position = self._prober.position
         lost = self._prober.loss.recent_one_way
         has_loss_changed = abs(lost - self._published_loss) > _LOSS_STEP
@@ -424,7 +437,7 @@ class DetectorMachine:
         stall = self._overload.announced_stall
         return OwnVitals(coordinates=coordinates, stall=stall, loss=self._published_loss, at=now)
 
-    def _succeed(self, node_id: str, now: float) -> None:
+    def _record_answer(self, node_id: str, now: float) -> None:
         """Record that a member has answered."""
         self._evidence.answered(node_id)
         suspicion = self._suspicions.get(node_id)
@@ -463,20 +476,15 @@ class DetectorMachine:
         suspicion = self._suspicions.get(node.id)
         if suspicion is not None:
             suspicion.missed_at = now
+        # Any evidence counts against a suspect. A new suspicion needs enough phi, or a refusal.
+        is_too_weak = suspicion is None and phi < self._config.suspicion_phi and not cycle.is_refused
+        if is_too_weak:
+            self._repeat_if_lossy(node.id, cycle, silence)
+            return []
         earlier_phi = None if suspicion is None else suspicion.accusers.get(self._local_id)
         if earlier_phi is not None:
             # This node has accused the member before. The new failure adds at least a fixed step to that phi.
             phi = max(phi, earlier_phi + REPEATED_FAILURE)
-        elif suspicion is None and phi < self._config.suspicion_phi and not cycle.is_refused:
-            # The evidence is too weak to accuse. The phi of a cycle is `-log10(silence + doubt)`, where `doubt` is the
-            # probability that this node itself is at fault. To accuse, that sum must fall to `threshold`. Another cycle
-            # reduces only `silence`, and not the doubt. So the cycle is repeated if `silence` uses up more than half of
-            # the threshold, which means that packet loss may be the cause.
-            threshold = 10.0**-self._config.suspicion_phi
-            may_be_loss = silence > threshold / 2
-            if may_be_loss and cycle.repeats < _MAX_REPEATS:
-                self._prober.begin(node.id, cycle.started_at + self._period, after=cycle, silence=silence)
-            return []
         return [
             Suspicion(
                 node_id=node.id,
@@ -487,6 +495,19 @@ class DetectorMachine:
                 at=now,
             )
         ]
+
+    def _repeat_if_lossy(self, node_id: str, cycle: Cycle, silence: float) -> None:
+        """Repeat a failed cycle in the next period, if packet loss may be why its evidence is too weak to accuse.
+
+        A live member can seem dead for two reasons: its answers were lost (the probability ``silence``), or this node
+        itself is at fault. The cycle's phi is ``-log10`` of the sum of both probabilities, so to accuse, that sum must
+        fall to ``threshold``. Another cycle reduces only ``silence``, so it is only worthwhile if ``silence`` is a
+        large part of the threshold.
+        """
+        threshold = 10.0**-self._config.suspicion_phi
+        may_be_loss = silence > threshold / 2
+        if may_be_loss and cycle.repeats < _MAX_REPEATS:
+            self._prober.begin(node_id, cycle.started_at + self._period, after=cycle, silence=silence)
 
     # --- timers
 
@@ -549,13 +570,12 @@ class DetectorMachine:
             return self._probe(node_id, now) if self._local_id in suspicion.accusers else []
 
         # No node convicts on reports alone: it must have just failed to reach the suspect itself, or it probes again.
-        # On a node that keeps stalling, each failed probe may be too old by the time that this code runs, so that the
-        # verdict keeps being put off. Until `latest_at`, stalls are allowed to do that. Afterwards, the age limit for
-        # the probe is multiplied by `slowdown`, the factor by which stalls have lengthened this node's periods.
+        # On a node that keeps stalling, each failed probe may be too old by now, which would put the verdict off
+        # forever. So from `latest_at` on, the probe's age is measured in this node's lengthened periods.
         slowdown = self._prober.slowdown if now >= suspicion.latest_at else 1
         is_own_failure_stale = now - suspicion.missed_at > _FRESH_PERIODS * self._period * slowdown
         if self._isolation.is_on or is_own_failure_stale:
-            return self._check_first(node_id, suspicion, now)
+            return self._postpone_verdict(node_id, suspicion, now)
 
         # The suspicion is closed when membership reports the failure. Until then, the verdict is repeated.
         self._suspicions.reschedule(node_id, now + self._period)
@@ -566,11 +586,11 @@ class DetectorMachine:
         )
         return [_verdict(node_id, suspicion, reason, now)]
 
-    def _check_first(self, node_id: str, suspicion: OpenSuspicion, now: float) -> list[ClusterEvent]:
+    def _postpone_verdict(self, node_id: str, suspicion: OpenSuspicion, now: float) -> list[ClusterEvent]:
         """Postpone a verdict until this node itself has failed to reach the suspect."""
-        if math.isinf(suspicion.waits_until) and self._local_id not in suspicion.accusers:
+        has_waited = not math.isinf(suspicion.waits_until)
+        if not has_waited and self._local_id not in suspicion.accusers:
             # The accusers' verdict will probably arrive soon. Waiting for it keeps a death from making all nodes probe.
-            # This node only waits once: `waits_until` is infinite until then.
             suspicion.waits_until = now + _ACCUSERS_FIRST * suspicion.spread
             self._suspicions.reschedule(node_id, suspicion.waits_until)
             return []
@@ -638,11 +658,7 @@ class DetectorMachine:
         return self._period / 8
 
     def _is_late(self, due: float, now: float) -> bool:
-        """Return whether this timer or the tick is so late that unread datagrams may wait in the socket.
-
-        There are two degrees of lateness. Above a twentieth of a period, a single decision waits for ``_grace``. Above
-        a quarter of a period, :meth:`_notice_lag` sees a stall, and pauses all clocks.
-        """
+        """Return whether this timer or the tick is so late that unread datagrams may wait in the socket."""
         return now - min(due, self._tick_at) > self._period / 20
 
     def _notice_lag(self, now: float) -> None:
@@ -650,9 +666,9 @@ class DetectorMachine:
         due = self.next_timer()
         lag = now - (self._tick_at if due is None else min(due, self._tick_at))
         if lag > self._period / 4:
-            self._discard_measurements(lag, now)
+            self._pause_for_stall(lag, now)
 
-    def _discard_measurements(self, lag: float, now: float) -> None:
+    def _pause_for_stall(self, lag: float, now: float) -> None:
         """Pause all clocks for a stall of ``lag`` seconds, and slow down the next periods.
 
         ``prober.py`` and ``suspicion.py`` limit these pauses. After a stall of more than ``pause_tolerance``, the
