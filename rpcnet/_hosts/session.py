@@ -76,6 +76,17 @@ class HostLost(Exception):
 class Session:
     """The command of a host, and what it has said.
 
+    A session has four phases. In the first three, the host is lost when it exceeds a limit::
+
+        phase     begins when                          limits
+        login     `run` is called                      start_timeout
+        setup     Python greets (`has_greeted`)        setup_timeout; silence for silence_timeout + start_timeout
+        ready     the keeper says so (`is_ready`)      silence for silence_timeout, where heartbeats count as silence
+        closing   `close` is called, in any phase      the keeper's STOP_TIMEOUT and a margin; three missed heartbeats
+
+    During the login, the command's stdout is plain text (``_noise``). After the greeting, it consists of frames, which
+    :meth:`_take` handles. The command's stderr is always plain text (``_said``).
+
     Args:
         plan: what the host runs.
         name: the name of the host's node.
@@ -113,14 +124,12 @@ class Session:
         self._installation = None if is_local(self._host) else plan.installation
         """The packages that the host must install; None if it installs nothing."""
         self._expects_farewell = False
-        """Whether a keeper runs whose last frames :meth:`close` should wait for.
-
-        :meth:`run` sets this once it has sent the keeper. ``_take`` clears it if the frames have become unreadable.
-        """
+        """Whether :meth:`close` waits for the keeper's last frames: from the setup on, unless frames are unreadable."""
         self._touched: dict[str, tuple[int, int]] = {}
-        """The script's directories that the host may share, each with its inode and its new change time.
+        """The inode and the change time of each directory that the script has touched to detect a shared disk.
 
-        A host that sees the same values has the same disk; see ``keeper/sharing.py``.
+        A host that reports the same values has the same disk; see ``keeper/sharing.py``. This is filled when the
+        settings are sent, and emptied when the keeper's report has been answered.
         """
         self._token = trio.lowlevel.current_trio_token()
         self._link = Link(self._send_files)
@@ -327,7 +336,8 @@ class Session:
         raise HostLost(f"is still {activity} after {timeout:g} s; {remedy}, or raise Host(setup_timeout=...)")
 
     def _delay(self) -> tuple[str, str]:
-        """Return what holds up the start, and the remedy. Without heartbeats, the latest step may be out of date."""
+        """Return what holds up the start, such as "silent" or the keeper's latest step, and the remedy."""
+        # If heartbeats are missing, reports of further steps may be missing too, so the latest step is not blamed.
         is_silent = self._silent_ticks * self._tick >= _MISSED_HEARTBEATS * HEARTBEAT_INTERVAL
         return ("silent", _BUFFERED) if is_silent else self._step.value
 
@@ -362,8 +372,8 @@ class Session:
             self._expects_farewell = False
             remedy = "keep login scripts from writing in the background, and give the command no terminal"
             raise HostLost(f"has sent stray output, {error}; {remedy}") from None
-        # Any output is a sign of life, except mere heartbeats once the node runs. Those come from the keeper, and would
-        # go on even if the node were frozen.
+        # Heartbeats come from the keeper, and would go on even if the node were frozen. So once the node runs, only
+        # other output is a sign of life.
         has_only_heartbeats = frames and all(kind is Kind.HEARTBEAT for kind, _ in frames)
         if not (self.is_ready.is_set() and has_only_heartbeats):
             self._silent_ticks = 0

@@ -66,16 +66,19 @@ class Verdict(enum.Enum):
 
 @attrs.define(eq=False)
 class _Allowance:
-    """A token bucket that holds the tokens of one second. Its user subtracts from ``left``."""
+    """A rate limit: a token bucket of *permits*, so named because "token" means a Retry token in this file.
+
+    The bucket holds the permits of one second. Its user calls :meth:`has_room`, and takes a permit from ``left``.
+    """
 
     rate: float
-    """Tokens per second."""
+    """Permits per second."""
     left: float
     at: float
     """When ``left`` was last refilled."""
 
     def has_room(self, now: float) -> bool:
-        """Refill the bucket, and return whether it has a token."""
+        """Refill the bucket, and return whether it has a permit."""
         self.left = min(self.rate, self.left + max(0.0, now - self.at) * self.rate)
         self.at = now
         return self.left >= 1.0
@@ -97,7 +100,18 @@ class _Origin:
 
 @attrs.define(eq=False)
 class Slot:
-    """One accepted connection, as it counts towards the limits."""
+    """One accepted connection, as it counts towards the limits.
+
+    A slot starts in the first of these states, and :meth:`Admission.verify` moves it to one of the other three::
+
+        state         marked by          counts towards
+        handshaking   `is_handshaking`   the limits on handshakes, which differ with `is_proved`
+        established   `is_verified`      `max_connections` and `max_connections_per_address`
+        reserved      `reserved_for`     only the peer's entry in `Admission.reserved`
+        refused       none of the three  none of these limits; the peer is verified, but there was no room
+
+    In every state, the slot also counts in ``origin.slots`` and ``Admission.accepted``, until :meth:`Admission.end`.
+    """
 
     origin: _Origin
     """The counters of the address from which the connection has started."""
@@ -130,7 +144,7 @@ class Admission:
         rate = config.max_handshakes_per_second
         self._unproved = 0
         """The number of handshakes in progress whose address is not proved."""
-        # Each bucket starts full: its arguments are the rate, the tokens that are left, and the time.
+        # Each bucket starts full: its arguments are the rate, the permits that are left, and the time.
         self._unproved_rate = _Allowance(rate, rate, 0.0)
         """Limits the rate of the handshakes of all unproved addresses together."""
         self._answers = _Allowance(rate, rate, 0.0)  # Limits how often rejections are answered.
@@ -196,7 +210,7 @@ class Admission:
         return has_room
 
     def begin(self, source: Address, now: float, *, is_proved: bool) -> Slot:
-        """Count a connection that was admitted. Its token is taken here, because :meth:`judge` only checks for one."""
+        """Count a connection that was admitted. This takes the permit that :meth:`judge` has only checked for."""
         origin = self._origin(block_of(source[0]), now)
         origin.slots += 1
         if is_proved:
@@ -210,9 +224,9 @@ class Admission:
         return Slot(origin, is_proved, bytes_left=self._bytes)
 
     def has_room(self, slot: Slot, data: bytes) -> bool:
-        """Return whether to process a datagram of a connection in mid-handshake.
+        """Return whether a datagram fits into the bytes that its handshake may still receive; :meth:`take` counts it.
 
-        Early data may use half of the connection's share, so that the rest of the handshake always has room.
+        Early data may use half of the connection's bytes, so that the rest of the handshake always has room.
         """
         is_early = bool(data[0] & _LONG_HEADER) and data[0] & _TYPE_MASK == _EARLY_TYPE
         kept_for_handshake = self._bytes // 2 if is_early else 0
@@ -243,7 +257,10 @@ class Admission:
         return slot.is_verified
 
     def has_slot(self, slot: Slot) -> bool:
-        """Return whether the limits allow another verified connection from a slot's address; if not, set ``reason``."""
+        """Return whether the connection would be within the limits on connections if its peer were verified now.
+
+        This counts nothing. But if the answer is no, it records the limit in :attr:`reason`.
+        """
         config = self._config
         if self._verified >= config.max_connections:
             self._refuse(f"RpcConfig.max_connections = {config.max_connections} is reached")

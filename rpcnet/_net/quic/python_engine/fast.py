@@ -85,7 +85,7 @@ class FastConnection(ReceivingConnection):
     _keys_since = 0
     """The number of the first packet that was sent with the current keys."""
     _check_keys_from = 0
-    """The packet number from which the keys may need attention."""
+    """The packet number from which each flush calls :meth:`_maintain_keys`; 0 during a change of keys."""
     _former_keys_until: float | None = None
     """When the previous keys are dropped; None until the peer has acknowledged a packet with the current ones."""
 
@@ -161,7 +161,7 @@ class FastConnection(ReceivingConnection):
         """Return the datagrams to send; a delayed acknowledgement goes out early if there is data."""
         established = self._established
         space = self._application_space if established is None else established.space
-        # Until a certain packet number the keys need no attention, which saves a call for each flush.
+        # `_maintain_keys` drops old keys, and requests new keys when they are due. Most flushes can skip that call.
         wants_new_keys = self._packet_number >= self._check_keys_from and self._maintain_keys(now)
         if space is not None and space.ack_at is not None and space.ack_at > now and self._table.has_data:
             space.ack_at = now  # Data is about to be sent, so the delayed acknowledgement goes with it.
@@ -220,28 +220,31 @@ class FastConnection(ReceivingConnection):
     def _maintain_keys(self, now: float) -> bool:
         """Drop the previous keys when no packet can need them; return whether to change keys now.
 
-        After a change, the previous keys are kept for late packets, until three probe timeouts after the peer has
-        acknowledged a packet with the current keys. Only then may the next change start (RFC 9001, 6.5).
+        A change of keys has four phases (RFC 9001, 6.5):
 
-        ``keys.former`` holds the previous keys, which only decrypt packets with numbers below ``keys.former_stop``.
-        ``keys.update_key`` only sets ``_update_key_requested``; the inherited code then makes the change when it sends.
+        1. Steady. A flush skips this method until the packet number reaches ``_check_keys_from``.
+        2. Requested. ``keys.update_key`` has set ``_update_key_requested``, and this method returns True. That selects
+           the inherited code, which makes the change when it sends.
+        3. Changed. ``keys.former`` holds the previous keys, for late packets with numbers below ``keys.former_stop``.
+           The new keys are in use from the packet ``_keys_since`` on, and the peer has not acknowledged them yet.
+        4. Acknowledged. The previous keys are kept for three more probe timeouts, until ``_former_keys_until``. Then
+           they are dropped, and phase 1 begins again.
         """
         keys = self._keys
         space = self._spaces[tls.Epoch.ONE_RTT]
         if keys._update_key_requested or not self._handshake_confirmed:
             return keys._update_key_requested
-        # After a change: wait until the peer has acknowledged the new keys, and then for three probe timeouts.
         if keys.former is not None:
-            if self._former_keys_until is None:
+            if self._former_keys_until is None:  # Phase 3, until the peer acknowledges a packet with the new keys.
                 if space.largest_acked_packet >= self._keys_since:
                     self._former_keys_until = now + 3 * self._loss.get_probe_timeout()
                     # No packet that the peer sends from now on may use the previous keys.
                     keys.former_stop = min(keys.former_stop, space.expected_packet_number)
                 return False
-            if now < self._former_keys_until:
+            if now < self._former_keys_until:  # Phase 4.
                 return False
             keys.former = None
-        # The previous keys are gone, so the next change may start as soon as it is due.
+        # Phase 1: the previous keys are gone, so the next change may start as soon as it is due.
         self._check_keys_from = self._keys_since + self.packets_per_key
         if self._packet_number >= self._check_keys_from:
             keys.update_key()
@@ -287,7 +290,7 @@ class FastConnection(ReceivingConnection):
             is_ack_due = space.ack_at is not None and space.ack_at <= now
             if not is_ack_due and not self._table.has_data:
                 break
-            # As in aioquic, an acknowledgement only bypasses the pacer if it is overdue, and not if it is due just now.
+            # Ask the pacer, unless an acknowledgement is overdue. As in aioquic, being due exactly now is not enough.
             if space.ack_at is None or space.ack_at >= now:
                 self._pacing_at = pacer.next_send_time(now)
                 if self._pacing_at is not None:
