@@ -18,7 +18,11 @@ The rules of this file:
 * Unpacking takes memory in proportion to the message. A range or an Arrow column of nulls may have any length without
   taking space, so nothing here expands them.
 * A peer can choose numbers whose hashes collide, which makes building a hash table take quadratic time. So only text,
-  whose hashes Python randomizes, and short containers are ever hashed.
+  whose hashes Python randomizes, and short containers are ever hashed. ``MAX_HASHED`` is their limit.
+
+Checks are often nested in expressions: ``_vector``, ``_check_level``, ``_hashable`` and ``_with_known_zones`` return
+their input if it is acceptable, and raise otherwise. For example, ``_vector(sent, "iu")`` accepts a flat array whose
+``dtype.kind`` is "i" or "u".
 """
 
 from __future__ import annotations
@@ -208,12 +212,13 @@ def _pack_objects(cells: Any, depth: int) -> list[Any]:
     """
     cell_types = set(map(type, cells))
     value_types = cell_types - set(map(type, _MISSING))
-    # The column must have one type of value, and at most one type of missing value.
+    # A first test, by types alone: the column has one type of value, and at most one type of missing value.
     if len(cell_types) <= 2 and value_types in ({str}, {dt.date}):
         mask = pd.isna(cells)
-        # NaN is a float, so the column may also have floats that are not missing.
+        # That test takes every float for a NaN, and so lets ["a", 1.5] pass. If the column has a second type, check
+        # that all cells of that type are really missing.
         if cell_types == value_types or set(map(type, cells[~mask])) == value_types:
-            missing = pack_cell(next(iter(cells[mask]), None))
+            missing = pack_cell(next(iter(cells[mask]), None))  # The first missing cell stands for all of them.
             if str in value_types:
                 return ["text", "object", missing, *_pack_text(pa.array(cells, pa.large_string(), mask=mask))]
             return ["dates", missing, np.fromiter(map(dt.date.toordinal, cells[~mask]), np.int32), mask]
@@ -343,20 +348,26 @@ def _zoned(instants: Any, sent: Any) -> Any:
     """Return a Timestamp or an array of them in the packed zone ``sent``, given their clock times in UTC."""
     zone = _unpack_zone(sent)
     zoned = instants.tz_localize(dt.UTC).tz_convert(zone)
-    # If this machine lacks pytz, a ZoneInfo stands in for the sender's zone. The two may disagree if the zone's offset
-    # varies, in which case `utcoffset(None)` is None.
+    # A zone of pytz is unpacked as a ZoneInfo if this machine lacks pytz. The two libraries can only disagree about a
+    # zone whose offset varies. `utcoffset(None)` is None for such a zone.
     if isinstance(zone, zoneinfo.ZoneInfo) and sent[0] == "pytz" and zone.utcoffset(None) is None:
         _check_pytz_agrees(pd.DatetimeIndex([instants] if isinstance(instants, pd.Timestamp) else instants), zone)
     return zoned
 
 
 def _check_pytz_agrees(instants: Any, zone: zoneinfo.ZoneInfo) -> None:
-    """Reject times that pytz shows differently: it knows no change outside its years, and rounds offsets to minutes."""
+    """Reject instants for which the sender's pytz would show another clock time than ``zone`` does.
+
+    That happens in three cases:
+
+    * The instant is before pytz's first year, where pytz knows no changes of the offset.
+    * The offset has seconds, which pytz rounds to minutes. No zone has had such an offset since 1972.
+    * The instant is after pytz's last year, where pytz keeps the last offset, and ``zone`` has another offset.
+    """
     first, last = _PYTZ_YEARS
-    # Between 1972 and pytz's last year, the two libraries always agree. After that year, pytz keeps the last offset.
+    # No case applies between 1972 and pytz's last year, so skip those instants.
     instants = instants[(instants < _LAST_ODD_OFFSET) | (instants > last)]
     offsets = instants.tz_localize(dt.UTC).tz_convert(zone).tz_localize(None) - instants  # according to ZoneInfo
-    # pytz would differ before its first year, at an offset with seconds, and where the offset has changed since `last`.
     is_wrong = (instants < first) | (offsets.total_seconds() % 60 != 0)
     is_wrong |= (instants > last) & (offsets != zone.utcoffset(last))
     if is_wrong.any():
@@ -478,7 +489,8 @@ def _pack_level(labels: Any) -> list[Any]:
     """
     _check_level(labels)
     if labels.dtype == object and labels.inferred_type != "string":
-        _are_distinct(labels)  # This raises if the receiver would be unable to check the labels.
+        # The result is not needed. The call raises if the receiver, which makes the same call, would raise.
+        _are_distinct(labels)
     return [*_pack_index(labels), np.asarray(labels)] if type(labels) is pd.RangeIndex else _pack_index(labels)
 
 
@@ -498,7 +510,7 @@ def _unpack_level(sent: Any) -> Any:
 
 
 def _check_level(labels: Any) -> Any:
-    """Return the labels of a level, unless comparing them could take far more memory than their encoding has."""
+    """Return the labels of a level, or raise if comparing them could take far more memory than their encoding."""
     kind = getattr(labels.dtype, "pyarrow_dtype", None)  # None unless the labels are an Arrow array.
     # The last condition finds labels that take less than one bit each, as Arrow's nulls do.
     if kind is not None and (
@@ -511,11 +523,16 @@ def _check_level(labels: Any) -> Any:
 
 
 def _are_distinct(labels: Any) -> bool:
-    """Return whether no label repeats. Raises ``TypeError`` or ``ValueError`` if that cannot be checked safely."""
+    """Return whether no label repeats. Raises ``TypeError`` or ``ValueError`` if that cannot be checked safely.
+
+    First, categorical labels and objects are replaced with values that are safe to compare. Then text and short levels
+    are checked with a hash table, and all other levels by sorting.
+    """
     if isinstance(labels, pd.CategoricalIndex):
         labels = pd.Index(labels.codes)  # The categories are distinct, so equal labels have equal codes.
     if labels.dtype == object:
         # Reject unhashable labels such as arrays. Comparing two arrays can create a far larger one, by broadcasting.
+        # Hashing one tuple builds no hash table, so collisions cost nothing here.
         hash(tuple(labels.to_numpy()))
         if labels.inferred_type != "string":
             labels = pd.Index(_comparable(labels), dtype=object, tupleize_cols=False)
@@ -652,18 +669,21 @@ def _hashable(keys: Any) -> Any:
 
 
 def _comparable(keys: Any) -> list[Any]:
-    """Reject keys that are slow to compare, and return the keys with builtins in place of numpy's scalars.
+    """Check keys or labels, and return them in a form that is safe to compare.
 
-    The scalars are replaced because comparing one with a tuple would turn the tuple into an array.
+    * The check raises ``ValueError`` for keys that are slow to compare: categorical dtypes, and frozensets that have
+      more than ``MAX_HASHED`` members besides text, counted over all keys. Comparing two frozensets looks up each
+      member of one in the other, so colliding hashes are slow there too.
+    * The result has builtins in place of numpy's scalars, also inside tuples. Comparing such a scalar with a tuple
+      would turn the tuple into an array.
     """
-    # Comparing two frozensets looks up each member of one in the other, so colliding hashes are slow there too.
     set_members = 0  # how many members other than text the frozensets in all keys have so far
 
     def plain(key: Any) -> Any:
         nonlocal set_members
         if type(key) is frozenset:
-            inner = list(map(plain, key))
-            set_members += sum(type(member) is not str for member in inner)
+            members = list(map(plain, key))  # Only for checking and counting. The frozenset is returned unchanged.
+            set_members += sum(type(member) is not str for member in members)
         if set_members > MAX_HASHED or isinstance(key, pd.CategoricalDtype):
             raise ValueError(f"keys cannot be categorical dtypes, or sets with over {MAX_HASHED} values besides text")
         if type(key) is tuple:

@@ -49,7 +49,19 @@ Run = Callable[[Sequence[str], IO[bytes]], tuple[int, str]]
 
 
 class Installation(NamedTuple):
-    """What an environment is to contain."""
+    """What an environment is to contain. A *pin* is a requirement for one exact version or URL.
+
+    pip installs in two stages:
+
+    1. It installs the pins in ``requirements``, without looking at their dependencies.
+    2. It *resolves* further requirements, which means that it also chooses and installs their dependencies:
+
+       * ``added``, always;
+       * ``foreign``, if the host's system or version of Python differs from the script's;
+       * ``compiled``, if the host's system differs.
+
+       During this stage, ``private`` keeps pip from looking up the script's private packages in an index.
+    """
 
     requirements: list[str]
     """Exact and complete pins, so pip does not follow their dependencies."""
@@ -105,7 +117,7 @@ def make_private(directory: Path) -> bool:
 
 
 def _may_proceed(lock: IO[bytes], *, is_shared: bool = False) -> bool:
-    """Try to take a lock, and return False only if another process has it."""
+    """Take a lock without waiting. Return True if it was taken, or if the file system has no locks."""
     with contextlib.suppress(OSError):  # the file system has no locks
         return try_lock(lock, is_shared=is_shared)
     return True
@@ -115,15 +127,16 @@ class Environment:
     """One environment in the cache of this host."""
 
     def __init__(self, installation: Installation) -> None:
-        # Decide which requirements pip must resolve on this particular host. They all go into `added`.
-        unresolved = list(installation.added)
-        if installation.platform != this_platform():
-            unresolved += installation.foreign
+        # Collect the requirements of pip's second stage on this particular host.
+        to_resolve = list(installation.added)
+        if installation.platform != this_platform():  # The system or the version of Python differs.
+            to_resolve += installation.foreign
         script_system, _ = installation.platform
         if script_system != sysconfig.get_platform():
-            unresolved += installation.compiled
-        private = installation.private if unresolved else []  # These only matter when pip resolves dependencies.
-        self._installation = installation._replace(added=unresolved, foreign=[], private=private)
+            to_resolve += installation.compiled
+        private = installation.private if to_resolve else []  # These only matter when pip resolves dependencies.
+        self._installation = installation._replace(added=to_resolve, foreign=[], private=private)
+        """The installation for this host, in which ``added`` has everything that pip must resolve."""
         wanted = repr((tuple(self._installation), sys.base_prefix, this_platform()))
         digest = hashlib.sha256(wanted.encode()).hexdigest()[:16]
         self.directory = cache_directory() / "environments" / f"{digest}.{os.urandom(6).hex()}"
@@ -136,36 +149,45 @@ class Environment:
     def acquire(self, run: Run, fetch_packages: Callable[[], bytes]) -> IO[bytes]:
         """Create the environment unless it exists, and return the open file that keeps it from being removed.
 
+        Each iteration of the loop opens ``DIGEST.lock``, and does one of three things:
+
+        * *Use:* a complete environment exists, and this keeper gets the shared lock. It returns with that lock.
+        * *Create:* no complete environment exists, and this keeper gets the exclusive lock. It creates the environment
+          and releases the lock, so that the next iteration can use the environment.
+        * *Wait:* another keeper has the lock, or has just created or removed the environment.
+
+        Both *use* and *create* look for the environment again once they have the lock, because another keeper may have
+        removed or created it just before.
+
         Raises:
             StartFailure: a step has failed, or the cache belongs to another user.
             OSError: the cache cannot be written.
         """
-        for directory in (self.directory.parents[1], self.directory.parent):
+        for directory in (self.directory.parents[1], self.directory.parent):  # rpcnet's cache and its `environments`
             if not make_private(directory):
                 raise StartFailure(
                     f"cannot install into {directory}, which belongs to another user; set XDG_CACHE_HOME"
                 )
-        # Each iteration uses the environment, creates it, or waits. The stack releases the lock at the iteration's end.
         while True:
-            with contextlib.ExitStack() as stack:
+            with contextlib.ExitStack() as stack:  # Leaving closes the file, which releases the lock.
                 lock = stack.enter_context(self.directory.with_suffix(".lock").open("ab+"))
                 if (complete := self._find_complete()) is not None:
-                    # It exists. Check again with the lock, because another keeper may have been removing it.
+                    # Use it.
                     if _may_proceed(lock, is_shared=True) and complete.exists():
                         complete.touch()  # Its modification time tells `_remove_unused` when it was last used.
                         self.directory = complete.parent
                         stack.pop_all()  # Keep the lock file open for the caller.
                         return lock
                 elif _may_proceed(lock) and self._find_complete() is None:
-                    # Create it. The next iteration then takes the shared lock.
+                    # Create it.
                     self._remove_unused()
                     self._create(run, lock, fetch_packages)
                     if self._find_complete() is None:
                         (self.directory / "complete").touch()
-                    else:  # another machine was quicker
+                    else:  # A machine that does not share the locks was quicker, so use its environment.
                         shutil.rmtree(self.directory, ignore_errors=True)
                     continue
-            time.sleep(0.2)  # Another keeper has the lock.
+            time.sleep(0.2)  # Wait.
 
     def _find_complete(self) -> Path | None:
         """Return the file ``complete`` of an environment with the same digest; None if there is none."""

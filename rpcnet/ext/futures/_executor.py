@@ -134,14 +134,14 @@ class ClusterExecutor(Executor):
         # The workers' service unpickles what it is sent, so it only starts with a `Grant`, which is its permission.
         grant = Grant(_pickled_initializer(initializer, initargs, contents), task_timeout)
         self._latest_long_task: Callable[[], Submission | None] = lambda: None
-        """A weak reference to the latest task with a long pickle. The next task may have the same large values."""
+        """A weak reference to the latest task with a long pickle; see :meth:`_pickle`. At first it returns None."""
 
         # Start the workers.
-        # `project` describes the script's directories, `files` mirrors them, and `roster` follows the hosts' states.
-        # Without hosts, nothing is copied or mirrored, so the project is only a placeholder.
+        # `project` describes the script's directories. Without hosts, nothing is copied or mirrored, so it is only a
+        # placeholder.
         project = Project("/") if hosts is None else find_project(mirror, exclude, translate_text=translate_text)
-        files = ProjectFiles(project, idempotent=idempotent)
-        roster = Roster()
+        files = ProjectFiles(project, idempotent=idempotent)  # Mirrors the project's files.
+        roster = Roster()  # Follows the states of the hosts.
         for_hosts = {"install": install, "include": include, "exclude": project.exclude, "mirror": files.mirror}
         with files.abandoned_on_error():  # After an error, this ends the threads of the mirror.
             cluster = self._start_workers(max_workers, grant, Variables(env), hosts, {**for_hosts, "roster": roster})
@@ -251,9 +251,10 @@ class ClusterExecutor(Executor):
     ) -> Submission:
         """Pickle a task and queue it, for ``submit`` and for joblib. An error of pickling goes to ``future``.
 
-        Return the task's *group*: the object in which the dispatcher keeps the task, and which sets the future.
-        ``failures`` records an error of the task, for a warning if the script never reads it. ``batch`` marks the tasks
-        of one call of joblib, which do not need each other's files.
+        The dispatcher keeps tasks in *groups*. Return the new group, which has only this task and sets its future.
+
+        ``submit`` passes ``failures``, which records an error of the task, for a warning if the script never reads it.
+        joblib passes ``batch`` instead, which marks the tasks of one of its calls: they do not need each other's files.
         """
         self._check_open()
         group = Submission(future)
@@ -278,30 +279,36 @@ class ClusterExecutor(Executor):
         return group
 
     def _pickle(self, group: Submission, fn: object, args: object, kwargs: object) -> Pickle:
-        """Return the pickle of a task. With ``keep_globals``, its function gets a separate pickle in ``group``."""
+        """Return the pickle of a task, and record in ``group`` what the pickle has taken from the script.
+
+        With ``keep_globals``, the returned pickle has only the arguments, and ``group.function`` gets the function's.
+
+        A loop often submits many tasks with one large value, as in ``f(1, model)`` and ``f(1000, model)``. Their
+        pickles can share memory if they begin alike, so consecutive tasks cooperate:
+
+        1. A task with a long pickle remembers its values in ``group.repeats``, and becomes ``_latest_long_task``.
+        2. The next task takes those ``repeats`` over, and pickles first the values that both tasks contain.
+        """
         # An argument that is the global generator of `random` or numpy must travel as a copy, with its present state.
         fn, args, kwargs = GeneratorCopies().in_call(fn, args, kwargs)
         dispatcher = self._dispatcher
 
-        # Values that the previous long task had too are pickled first, so that both pickles can share memory. For
-        # example, a loop submits many tasks with one large list and different numbers. Their pickles then begin alike.
         repeats = None
         if (previous := self._latest_long_task()) is not None:
             repeats = previous.repeats
-            previous.repeats = None  # They refer to the previous task's values, which need not be kept any longer.
+            previous.repeats = None  # The previous task need not keep its values alive any longer.
         # With `keep_globals`, the function has a separate pickle. A list that begins with None tells the worker so.
         task = [None, args, kwargs] if dispatcher.keeps_globals else (fn, args, kwargs)
-        ordered = task if repeats is None else repeats.put_first(task)
+        ordered = task if repeats is None else repeats.put_first(task)  # Either unpickles as `task`.
 
         if dispatcher.keeps_globals:
-            # `remembered` reuses the pickler of a function that was submitted before. `pickler.result` is the
-            # function's pickle, and `pickled` has the arguments. Each is within the size limit, so check the sum.
-            pickler, pickled = dispatcher.remembered.pickled(
+            # `remembered` reuses the pickler of a function that was submitted before.
+            function_pickler, pickled = dispatcher.remembered.pickled(
                 fn, ordered, group.contents, in_files=dispatcher.uses_files
             )
-            group.function = pickler.result
-            group.contents = pickler.contents
-            check_size(pickled.size + group.function.size)
+            group.function = function_pickler.result
+            group.contents = function_pickler.contents
+            check_size(pickled.size + group.function.size)  # So far, each pickle has only been checked by itself.
         else:
             # A *captured* pickle stays the same if the script changes the values afterwards.
             pickled = TaskPickler(group.contents, in_files=dispatcher.uses_files).captured(ordered)
