@@ -102,6 +102,20 @@ class HasDescriptor(Protocol):
 class UdpPort:
     """A UDP socket that never blocks; see :class:`DatagramPort`.
 
+    The *reader* is the task or the event loop that serves the port. It repeats three steps:
+
+    1. It waits until the socket is readable, which a datagram or an entry in the error queue can cause.
+       :meth:`wait_readable` or :meth:`on_woken` copies the counter ``_received`` to ``_received_when_woken``.
+    2. It reads until the socket is empty. Every read goes through :meth:`read_lent`, even if the socket is not lent.
+    3. If ``_received`` has not grown since step 1, the error queue must have woken the reader, so that queue is read.
+       The engine's reads do not count in ``_received``, so on a lent socket this happens whenever the socket is empty.
+
+    Two similar words have unrelated meanings:
+
+    * A *refused datagram* is one that the local kernel did not accept for sending. ``_refused`` counts these.
+    * A *refusal* is a remote host's report that nothing listens at a port. ``_refusals`` counts these, and
+      ``_refused_at`` collects their addresses for :meth:`refused`.
+
     Args:
         sock: a bound, non-blocking datagram socket; the port takes ownership.
     """
@@ -116,11 +130,11 @@ class UdpPort:
         self._received_bytes = 0
         self._sent = 0
         self._sent_bytes = 0
-        self._refused = 0  # Datagrams that the local kernel did not accept. These are unrelated to refusals.
-        self._refusals = 0  # Reports from the network that nothing listens at a port.
-        self._network_errors = 0  # All other reports in the error queue.
+        self._refused = 0
+        self._refusals = 0
+        self._network_errors = 0  # Reports in the error queue that are not refusals.
         self._overflowed = 0  # Datagrams that the kernel has dropped, because the receive buffer was full.
-        self._overflowed_before = 0  # The same count for the sockets before the last `rebind`.
+        self._overflowed_before = 0  # The part of `_overflowed` from the sockets that `rebind` has replaced.
         self._refused_at: dict[Address, None] = {}
         """The addresses from which refusals have come. The next call of :meth:`refused` returns them."""
         if self._is_ipv4:  # The level and the number of the socket option that controls IP fragmentation.
@@ -142,12 +156,7 @@ class UdpPort:
         self._local_address = format_address(from_socket(sock.getsockname()))
         self._has_error_queue = _enable_error_queue(sock)
         self._received_when_woken = -1
-        """The value of ``_received`` when the reader was last woken.
-
-        A socket becomes readable for a datagram, or for an entry in its error queue. So if the socket is empty and
-        ``_received`` still has this value, the error queue has woken the reader, and must be read. The engine's reads
-        do not change ``_received``, so the error queue of a lent socket is read whenever that socket is empty.
-        """
+        """The value of ``_received`` when the reader was last woken; -1 if this socket has not woken it yet."""
 
     def rebind(self) -> None:
         """Replace the socket with a socket on another port number; keep the old socket if that is impossible.
@@ -204,15 +213,16 @@ class UdpPort:
     def read_lent(self, read: Callable[..., T], *args: float) -> T | None:
         """Call ``read(*args)``, which reads the socket, and return its result; None if nothing waits.
 
-        The socket stays readable until its error queue is empty. So this method empties that queue after an error, and
-        whenever the reader was woken without a datagram. :meth:`receive` uses this method too, for a socket that is not
-        lent.
+        ``read`` is the engine's function for a lent socket, and otherwise :meth:`_receive`. The socket stays readable
+        until its error queue is empty. So this method reads that queue after an error, and whenever the reader was
+        woken without a datagram.
         """
         for _ in range(_MAX_ERRORS_PER_READ):
             try:
                 return read(*args)
             except BlockingIOError:
-                if self._received == self._received_when_woken:  # an error woke the reader, not a datagram
+                was_woken_without_datagram = self._received == self._received_when_woken
+                if was_woken_without_datagram:
                     self._read_errors()
                 return None
             except OSError:  # The kernel reports the error of a datagram that was sent earlier. Read again.
@@ -290,11 +300,11 @@ class UdpPort:
         The engine switches IP fragmentation off on a lent socket, so a membership datagram may also have failed because
         it exceeds the MTU of its path. Fragmentation is therefore switched on for the second attempt.
         """
-        if self._user is None:
+        if self._user is None:  # The socket is not lent.
             return sendto(data, to_socket(address))
         with self._fragmenting(_FRAGMENT_IF_NEEDED):
             # The kernel checks the size of a datagram before it reports the error of an earlier one. So after
-            # EMSGSIZE, such an error may still be pending, and would use up one more attempt.
+            # EMSGSIZE, such an error may still be pending. An extra attempt either succeeds or consumes that error.
             if error.errno == errno.EMSGSIZE:
                 with contextlib.suppress(OSError):
                     return sendto(data, to_socket(address))
@@ -343,7 +353,7 @@ class UdpPort:
 
     def close(self) -> None:
         if not self._closed:
-            self._count_overflowed()  # for statistics that are read later
+            self._update_overflowed()  # A closed socket cannot be asked, so save the count for later statistics.
             self._closed = True
             self._close_socket()
 
@@ -361,7 +371,7 @@ class UdpPort:
             datagrams_sent=self._sent,
             bytes_sent=self._sent_bytes,
             datagrams_refused=self._refused,
-            datagrams_overflowed=self._count_overflowed(),
+            datagrams_overflowed=self._update_overflowed(),
             refusals=self._refusals,
             network_errors=self._network_errors,
         )
@@ -383,8 +393,8 @@ class UdpPort:
             segmentation_offload=lent.is_batching,
         )
 
-    def _count_overflowed(self) -> int:
-        """Return how many unread datagrams the kernel has dropped; 0 if it does not report this."""
+    def _update_overflowed(self) -> int:
+        """Ask the kernel how many unread datagrams it has dropped; store and return the total, or 0 if unreported."""
         if not self._closed and sys.platform.startswith("linux"):
             with contextlib.suppress(OSError, struct.error):  # kernels before 4.12 do not report this
                 info = self._socket.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMORY_INFO.size)
@@ -401,7 +411,8 @@ class UdpPort:
                 _, ancillary, _, destination = self._socket.recvmsg(0, _ANCILLARY_BYTES, socket.MSG_ERRQUEUE)
             except OSError:  # The queue is empty.
                 return
-            if not any(_is_refusal(data, destination[0]) for _, kind, data in ancillary if kind in _ERRORS):
+            is_refusal = any(_is_refusal(data, destination[0]) for _, kind, data in ancillary if kind in _ERRORS)
+            if not is_refusal:
                 self._network_errors += 1
                 continue
             self._refusals += 1
