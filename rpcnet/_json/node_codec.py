@@ -352,7 +352,10 @@ class NodeCodec(VariantCodec):
         # A subclass may have more fields in its repr. So may an error that has come from another node (`hops`), where
         # it may have had a subclass.
         is_all_shown = not hidden and type(error) is declared and not error.hops
-        if is_all_shown or not (_LIKE_REPR.match(message) or message == repr(error)):
+        if is_all_shown:
+            return message
+        is_repr = _LIKE_REPR.match(message) or message == repr(error)
+        if not is_repr:
             return message
         # Build a new repr, with only the declared fields, and with "..." for the hidden ones.
         names = [field.name for field in attrs.fields(declared) if field.repr and field.name in fields]

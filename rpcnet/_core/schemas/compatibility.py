@@ -171,14 +171,14 @@ class _Comparison:
     The comparison of two types descends like this. Whatever has parts calls ``compare`` again for each part::
 
         compare                  splits the writer's union into its members
-          _alternative           chooses the member of the reader's union that would get the value
+          _compare_alternative   chooses the member of the reader's union that would get the value
             _values              the writer has a finite list of values: the reader must accept each of them
-            _same_kind           any other type: compares it with the chosen member
+            _compare_same_kind   any other type: compares it with the chosen member
               _lists             lists, sets and tuples
               _maps              dicts and classes, with _classes, _dict_as_class and fields
 
     A scalar that the reader accepts ends in ``_meaning``, which checks that it also means the same on both sides.
-    The methods that return a bool leave it to ``_alternative`` to report a False as a problem.
+    The methods that return a bool leave it to ``_compare_alternative`` to report a False as a problem.
     """
 
     def __init__(self, writer: Side, reader: Side, name: str) -> None:
@@ -187,7 +187,7 @@ class _Comparison:
         self._writer = writer
         self._reader = reader
         self._name = name
-        self._reads_keys = reader.reads_other_keys()
+        self._reads_other_keys = reader.reads_other_keys()
         """Whether the reader accepts map keys other than text and bytes.
 
         A codec only accepts such keys if a type of its method needs them. Otherwise it rejects the whole message, even
@@ -195,7 +195,7 @@ class _Comparison:
         """
         self._classes_with_keys = writer.classes_with_other_keys()
         """The names of the writer's classes that may contain such maps."""
-        self._ignores_extra = False
+        self._has_warned_of_extra = False
         """Whether the warning about ignored extra fields has been given."""
         self._seen: dict[tuple[str, str], None] = {}
         """The names of the pairs of classes and enums that have been compared. This ends the recursion."""
@@ -240,9 +240,9 @@ class _Comparison:
             self._warn_of_types(path, written, read)
         if read.type != "any":
             for alternative in alternatives(written):
-                self._alternative(path, alternative, read)
+                self._compare_alternative(path, alternative, read)
 
-    def _alternative(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
+    def _compare_alternative(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
         """Check that the reader accepts one member of the writer's union, or a type that is no union."""
         values = self._writer.finite(written)
         if values is not None:
@@ -253,7 +253,8 @@ class _Comparison:
         members = self._reader.readers(read, kind)
         if read.tags and kind == "list":  # Each member is a list [name, value], so the name selects one.
             members = [member for member in members if tag_of(member) == tag_of(written)]
-        if not members or not self._same_kind(path, written, members[0]):
+        is_accepted = bool(members) and self._compare_same_kind(path, written, members[0])
+        if not is_accepted:
             # Ordinary enums were handled by `_values`, so only a flag can have unknown members here.
             unknown = self._unknown_members(written, read) if self._writer.is_flag(written) else ""
             self._add_problem(f"{path}: {self._sides(written, read)}{unknown}")
@@ -275,7 +276,7 @@ class _Comparison:
         unknown = [f"{name} = {value!r}" for name, value in members if not self._reader.takes(read, value)]
         return f", which does not have {', '.join(unknown)[:_MAX_SHOWN]}" if unknown else ""
 
-    def _same_kind(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
+    def _compare_same_kind(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
         """Compare two types that are sent as the same kind of CBOR item. Neither is a union.
 
         Returns:
@@ -315,7 +316,8 @@ class _Comparison:
             self._members(path, written, read)
             return
         is_same_type = written.exact_type == read.exact_type and written.message == read.message
-        if not is_same_type and not (_is_plain_data(written) and _is_plain_data(read)):
+        means_the_same = is_same_type or (_is_plain_data(written) and _is_plain_data(read))
+        if not means_the_same:
             self._warn_of_types(path, written, read)
 
     def _members(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
@@ -336,7 +338,7 @@ class _Comparison:
                 self._warn(f"{member} arrives as {arrives} at the {reader}")
 
     def _lists(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
-        """Do the work of ``_same_kind`` for lists, sets and tuples."""
+        """Do the work of ``_compare_same_kind`` for lists, sets and tuples."""
         if written.type == "tuple" and read.type == "tuple":
             if len(written.items) != len(read.items):
                 return False
@@ -356,7 +358,7 @@ class _Comparison:
         return True
 
     def _maps(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
-        """Do the work of ``_same_kind`` for classes and dicts. An object is sent as a map of its fields by name."""
+        """Do the work of ``_compare_same_kind`` for classes and dicts. An object is sent as a map of its fields."""
         if written.type == "class" and read.type == "class":
             pair = written.name, read.name
             if pair not in self._seen:
@@ -384,8 +386,9 @@ class _Comparison:
         self.fields(path, read.name, sent.fields, taken.fields, keeps_others=taken.extra is not None)
         if sent.extra is not None and taken.extra is not None:
             self.compare(f"{path}, each extra field of {read.name}", sent.extra, taken.extra)
-        elif sent.extra is not None and not self._ignores_extra:
-            self._ignores_extra = True  # One warning is enough: the SDK of a web API has hundreds of such classes.
+        elif sent.extra is not None and not self._has_warned_of_extra:
+            # One warning is enough: the SDK of a web API has hundreds of such classes.
+            self._has_warned_of_extra = True
             self._warn(f"{path}: the {self._reader.who} ignores extra fields, such as those of {read.name}")
 
     def _dict_as_class(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
@@ -405,7 +408,7 @@ class _Comparison:
 
     def _has_unreadable_keys(self, written: TypeSchema) -> bool:
         """Return whether a value may contain a map whose keys the reader refuses, even in data that it ignores."""
-        return not self._reads_keys and self._writer.has_other_keys(written, self._classes_with_keys)
+        return not self._reads_other_keys and self._writer.has_other_keys(written, self._classes_with_keys)
 
     def fields(
         self,

@@ -172,8 +172,8 @@ class SeedBook:
         with trio.move_on_after(_SOURCE_TIMEOUT):
             try:
                 async with source.lock:
-                    answer = await source.seed.find(self._environment, self._rng)
-                addresses = tuple(dict.fromkeys(answer))
+                    found = await source.seed.find(self._environment, self._rng)
+                addresses = tuple(dict.fromkeys(found))
                 result = SeedResult(addresses[:MAX_ADDRESSES], _count(len(addresses)), is_answer=True)
             except* EmptyFile as error:  # That is an answer, without addresses.
                 result = SeedResult((), _why(error), is_answer=True)
@@ -218,8 +218,8 @@ class SeedBook:
     def _is_wanted(self, address: str) -> bool:
         """Return whether an address may lead to another node: it is not this node's own, nor of the wrong IP family."""
         host, _ = parse_address(address)
-        fits = self._is_ipv6 is None or not is_literal(host) or (":" in host) == self._is_ipv6
-        return fits and address not in self._own
+        is_wrong_family = self._is_ipv6 is not None and is_literal(host) and (":" in host) != self._is_ipv6
+        return not is_wrong_family and address not in self._own
 
 
 _Known = dict[tuple[str, int], _Source]

@@ -151,12 +151,12 @@ def current_node() -> ClusterClient:
     client = getattr(node, "client", None)
     if client is None:
         raise RuntimeError("a Server is not part of a cluster: use rpcnet.ext.sync.connect or connect_cluster")
-    # All handlers share one blocking client, and with it the methods that it has prepared. A thread that runs no
-    # handler has no `serving_run`, and must not get that client. Such a thread enters the branch below only to fail:
-    # `ServingNode(client)` raises RuntimeError there, before the shared client is replaced.
+    # All handlers share one blocking client, and with it the methods that it has prepared.
     blocking: ClusterClient | None = client._blocking  # noqa: SLF001 - private only for users
-    if blocking is None or serving_run.get() is None:
-        blocking = client._blocking = ClusterClient(ServingNode(client), None, None)  # noqa: SLF001 - as above
+    if blocking is None or serving_run.get() is None:  # Without a `serving_run`, this thread runs no handler.
+        # Such a thread must not get the shared client, so `ServingNode` raises RuntimeError for it.
+        serving_node = ServingNode(client)
+        blocking = client._blocking = ClusterClient(serving_node, None, None)  # noqa: SLF001 - as above
     return blocking
 
 
