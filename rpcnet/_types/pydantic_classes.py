@@ -20,6 +20,7 @@ validation. These rules make the receiver's object equal to the sender's anyway:
 
 Some words of this file:
 
+* A *model* is a subclass of pydantic's ``BaseModel``. A ``Model`` is rpcnet's description of a class of any kind.
 * An *extra* field is one that the class does not declare, but accepts because of ``extra="allow"``.
 * A *delegated* field has a type that only pydantic can convert, so it arrives as JSON data; see ``delegation.py``. The
   parameter ``as_json`` has the names of these fields.
@@ -164,13 +165,12 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
         validator_of(cls)(args_kwargs((), arguments), self_instance=instance, **options)
         return instance
 
-    by_name = validates_by_name()
+    by_name = validates_by_name()  # Before 2.11, the keys must be the constructor's parameters, not the fields' names.
     validate = _named_validator(cls, construct, by_alias=by_alias) if by_name else construct
 
     def build(values: _Fields) -> Any:
-        # Pass the fields that the constructor takes, except for defaults. `argument` is the constructor's parameter for
-        # a field, which may be an alias; None if there is no such parameter. Before 2.11, pydantic cannot be told to
-        # accept the names of fields (`by_name` is false), so the key must be `argument`.
+        # Pass the fields that the constructor takes, except for those that have their defaults.
+        # `argument` is the constructor's parameter for a field, which may be an alias; None if it takes no such field.
         arguments = {
             name if by_name else argument: value
             for name, value in _adapted(values, encoders).items()
@@ -219,8 +219,17 @@ class _Models:
     """Provides ``Model.content`` and ``Model.build`` for one subclass of ``BaseModel``.
 
     A model remembers which fields were set, as ``exclude_unset`` shows. A field that was never set should be unset at
-    the receiver too, so it is usually not sent. But if a factory created its value, or the value was modified in place,
-    the receiver cannot know the value. The field is then sent, and its name is listed under ``UNSET_KEY``.
+    the receiver too, but the receiver cannot always know its value. So there are three cases::
+
+        the field                                    `content`                  `build`
+        was set, or is required                      sends it                   validates it
+        is unset, and has its fixed default          leaves it out              lets pydantic fill in the default
+        is unset, but its value was created by a     sends it, and lists its    validates it, and then marks it
+        factory, or was modified in place            name under `UNSET_KEY`     as unset
+
+    Extra fields are sent together, as a dict under ``EXTRA_KEY``. An extra field must not pass for a declared field by
+    using that field's alias as its key. All the attributes about aliases, except ``_by_alias``, serve only this check;
+    see :meth:`_with_extra`.
     """
 
     def __init__(self, cls: Any, as_json: Sequence[str]) -> None:
@@ -332,7 +341,7 @@ class _Models:
         return instance
 
     def _without(self, unset: _Fields, inputs: _Fields) -> Any:
-        """Return the object with only the fields that were set; None if that object is invalid."""
+        """Validate ``inputs`` without the fields in ``unset``. Return the object, or None if it is invalid."""
         try:
             return self._validated({name: value for name, value in inputs.items() if name not in unset})
         except ValueError:
@@ -393,9 +402,17 @@ def _field(name: str, info: Any, *, is_root: bool) -> Field:
 
 
 def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) -> Callable[..., Any]:
-    """Wrap the validator of a class, so that it takes a dict with the names of fields."""
+    """Wrap the validator of a class, so that it takes a dict with the names of fields.
+
+    The application's own validators may look for an alias in that dict. So the wrapper uses the first way that applies:
+
+    1. If no such validator could see an alias, it validates once, with names.
+    2. If the class accepts names anyway, its validators should know them. It validates with names, and accepts the
+       result if that has every value of the input.
+    3. It validates with names and with aliases, and takes the result in which the validators have seen each field.
+    """
     keys = _keys_of(cls)
-    if keys is None:  # No code of the application could notice that it gets names instead of aliases.
+    if keys is None:  # Way 1.
         return functools.partial(validate, by_name=True, by_alias=by_alias)
     parts = class_parts(cls)
     takes_names = not has_ambiguous_keys(parts) and all(map(_takes_names, parts))
@@ -404,15 +421,13 @@ def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) 
     def with_keys(inputs: Any) -> Any:
         # The input may be validated several times. If validators can modify the objects in it, each run needs copies.
         run = isolated(validate, inputs) if works_on_objects else validate
-        if takes_names:
-            # The class accepts names, so its validators should know them. One run is enough if the result has every
-            # value of the input. It may have further fields, such as defaults, which are `ABSENT` in the input.
-            # If the run fails, `outcome` returns the error. An error differs from the input, so the code below decides.
+        if takes_names:  # Way 2.
+            # If the run fails, `outcome` returns the error, which differs from the input and so leads to way 3.
             result = outcome(run, copied_data(inputs), by_name=True)
+            # `difference.first` is the input's side. The result may only add fields, such as defaults.
             if all(difference.first is ABSENT for difference in differences(inputs, result)):
                 return result
-        # Validate with names and with aliases, and take the result in which the validators have seen each field.
-        return Spellings(keys, run, inputs, is_by_name=True).validated(prefers_names=takes_names)
+        return Spellings(keys, run, inputs, is_by_name=True).validated(prefers_names=takes_names)  # Way 3.
 
     return with_keys
 

@@ -120,7 +120,14 @@ class Breakers:
         self._records: dict[_Key, _Record] = {}
 
     def end(self, node: NodeInfo, verdict: Verdict, begun: float, now: float) -> None:
-        """Record the outcome of an attempt that began at ``begun``, and eject or restore its node."""
+        """Record the outcome of an attempt that began at ``begun``, and eject or restore its node.
+
+        | the node    | the attempt | after a success  | after a failure                          |
+        | ----------- | ----------- | ---------------- | ---------------------------------------- |
+        | not ejected | any         | only counted     | counted; ejected if it fails too often   |
+        | ejected     | a trial     | restored         | ejected again, for twice as long         |
+        | ejected     | not a trial | not counted      | not counted                              |
+        """
         if verdict is Verdict.UNKNOWN or (verdict is Verdict.SUCCEEDED and not self._records):
             return
         key = (node.id, node.boot_id)
@@ -189,7 +196,7 @@ class Breakers:
 
     def _forget(self, now: float) -> None:
         """Drop the nodes whose last failure is long ago, and the least recent ones if there are still too many."""
-        # A record is kept for the window, and for twice the longest pause.
+        # After its last failure, a record is kept for the window plus twice the longest pause.
         latest = now - self._policy.window - 2 * self._policy.max_ejection
         while self._records:
             key, record = next(iter(self._records.items()))

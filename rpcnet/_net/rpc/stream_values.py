@@ -72,6 +72,18 @@ class Encode(Protocol):
 class ReceivedValues(Generic[T]):
     """The values that arrive on a stream, as an async iterator.
 
+    Each ``__anext__`` takes one of two paths::
+
+        state                           path
+        `_left` > 0, an ordinary value  fast: decode the value and reduce `_left`, without a checkpoint
+        `_left` > 0, no value yet       slow: wait for a value
+        `_left` <= 0                    slow: pass a checkpoint, and then take the next value
+        a bulky value                   slow: decode it in a thread
+
+    The slow path is :meth:`_receive`, and ``_left`` is reset to ``CHUNK`` before it. A value only turns out to be bulky
+    after it has left the stream. So :meth:`_defer` parks it in ``_bulky``, which is read before the stream, and sets
+    ``_left`` to 0, so that the fast path cannot overtake it.
+
     Args:
         stream: the stream.
         decode: turns bytes into a value.
@@ -108,8 +120,7 @@ class ReceivedValues(Generic[T]):
         if get_ident() != self._thread:
             check_thread(self._thread)
         if self._left > 0:
-            # The fast path: a value has arrived, and can be decoded right here. Only a long value can be bulky. If it
-            # is, `_defer` keeps it in `_bulky`, where the slow path finds it.
+            # The fast path. Only a long value can be bulky, and `_defer` returns True if it has parked such a value.
             body = self._stream.receive_nowait()
             if body is not None and (len(body) <= BULKY_BYTES or not self._defer(body)):
                 self._left -= 1 + len(body) // SMALL_BYTES
@@ -145,7 +156,7 @@ class ReceivedValues(Generic[T]):
         return is_complete and self._bulky is None and not stream.unread_bytes
 
     def _next_light(self) -> bytes | None:
-        """Return the next value if it has arrived and is not bulky; otherwise return None."""
+        """Take the next value from the stream. Return None if none has arrived, or if it is bulky and so is parked."""
         if self._bulky is not None:
             return None
         body = self._stream.receive_nowait()
@@ -154,7 +165,7 @@ class ReceivedValues(Generic[T]):
         return body
 
     def _defer(self, body: bytes) -> bool:
-        """If a value is bulky, keep it for :meth:`_receive` and return True."""
+        """If a value is bulky, park it for :meth:`_receive` and return True."""
         if not is_bulky(body):
             return False
         self._bulky = body
@@ -304,7 +315,12 @@ def converting_at_source(
     """Arrange that the values of an iterable are converted as soon as they are yielded, if another task yields them.
 
     An iterable that is fed by another task, such as an asyncio generator, has the attribute ``on_yield``. Its values
-    could change on their way to the Trio task, so the producing task converts them itself.
+    could change on their way to the Trio task, so the producing task converts them itself. This function installs the
+    hook for that, which turns each value into one of three things:
+
+    * ``TAKEN``, if ``take`` has accepted the converted value. The Trio task never sees it.
+    * A ``_Converted``, which the Trio task only unwraps.
+    * A copy of a bulky value, which is still to be converted.
 
     Args:
         values: the iterable.

@@ -86,6 +86,15 @@ class _RecordingEnvironment(RealEnvironment):
 class ClientThread:
     """A thread that keeps an async client open.
 
+    The thread goes through these steps, and each step sets the attributes by which other threads recognize it:
+
+    1. Trio runs: ``_bridge`` is set. From now on, :meth:`stop` and :meth:`pause` can reach the run.
+    2. The client has connected: ``_opened`` is set, and then ``_settled`` wakes the callers in :meth:`opened`.
+    3. The thread ends: ``_is_over`` and ``_settled`` are set, and also ``_error`` if it has failed.
+
+    If connecting fails or is stopped, step 2 is skipped, so the callers wake up and find no ``_opened``. :meth:`stop`
+    may come at any time, and sets ``_is_over`` ahead of step 3.
+
     Args:
         opener: returns the context manager of the client.
         peer: what the client connects to, for errors.
@@ -102,7 +111,7 @@ class ClientThread:
         self._environment = _RecordingEnvironment()
         self._scope = trio.CancelScope()
         self._settled = Latch()
-        """Set when connecting has succeeded or failed."""
+        """Set when connecting has succeeded, or the thread has ended."""
         self._bridge: ThreadBridge | None = None
         """The way into the run from other threads. It exists before the client has connected."""
         self._task: trio.lowlevel.Task | None = None
@@ -264,8 +273,11 @@ class Process:
         self.forks: dict[int, Latch] = {}
         """The forks that are under way, by the id of the forking thread. Each latch is set when its fork is over."""
         self.successors: dict[int, Process] = {}
-        """In a forked child: the state that replaces this one, by process id. Threads that race to create it agree
-        through ``setdefault``, without a lock."""
+        """In a forked child: the ``Process`` that replaces this inherited one, under the child's process id.
+
+        Several threads of the child may create a replacement concurrently. ``setdefault`` gives all of them the same
+        one, without a lock.
+        """
 
 
 _process = Process()

@@ -62,11 +62,12 @@ class ProjectFiles:
         self._outputs = None if self.mirror is None else Outputs(self.mirror)
         """Warns of outputs that a mirror cannot bring back correctly."""
         self._errors: list[OSError] = []
-        """The errors that may still be unseen."""
+        """The errors that may still be unseen. An error has been seen once it has a traceback, from being raised."""
         self._deliveries: dict[Batch, int] = {}
-        """For the two batches that have most recently delivered an outcome: the moment of that delivery.
+        """The moment at which a batch has last delivered an outcome to the script. The newest batch comes last.
 
-        The newest batch comes last.
+        :meth:`submitted` needs the latest delivery of any batch but the submitting one. That is the newest entry or
+        the entry before it, so :meth:`hand_over` keeps only these two.
         """
 
     @property
@@ -97,7 +98,8 @@ class ProjectFiles:
         problems = _problems_of(self.mirror.begin_round)
         if not problems:
             return None
-        # If the script has cancelled its tasks and so has stopped the transfer, the shutdown must not raise this error.
+        # `stop_sending` is set if the script has cancelled its tasks. The script has then interrupted the transfer
+        # itself, so the shutdown must not raise this error.
         return self._error(problems, is_wanted=not self.mirror.stop_sending.is_set())
 
     def end_round(self, last: Parcel | None) -> None:
@@ -168,7 +170,7 @@ class ProjectFiles:
         if self.mirror is None:
             return parcel.outcomes
         batch = parcel.group.batch
-        # Keep this batch, and the latest other batch. `submitted` needs no more than these two.
+        # Keep the latest other batch, and then this batch.
         of_other_batches = [(earlier, moment) for earlier, moment in self._deliveries.items() if earlier is not batch]
         self._deliveries = dict([*of_other_batches[-1:], (batch, self.mirror.ledger.now())])
         # `receipt` describes the latest fetch from the host. If that has failed, its error replaces all results.
@@ -181,9 +183,9 @@ class ProjectFiles:
         return parcel.outcomes
 
     def _error(self, problems: list[str], *, is_wanted: bool = True) -> Callable[[], BaseException]:
-        """Return an ``OSError`` in the form of an outcome.
+        """Record an ``OSError`` as unseen, and return it in the form of an outcome.
 
-        ``is_wanted`` says whether ``shutdown`` must raise the error if the script has not seen it by then.
+        If ``is_wanted`` is False, the error is not recorded, so ``shutdown`` will not raise it.
         """
         error = OSError("\n".join(problems))
         self._errors = self._unseen()  # Forget the errors that the script has seen by now.
@@ -200,7 +202,7 @@ class ProjectFiles:
         return [error for error in self._errors if error.__traceback__ is None]
 
     def take_report(self, report: FileReport, outcomes: dict[int, Outcome]) -> None:
-        """Warn of the files that a chunk has used, and explain its ``FileNotFoundError``.
+        """Warn of the files that a chunk has used. To explain a ``FileNotFoundError``, add a note in ``outcomes``.
 
         A host that uses the script's own files writes its outputs *in place*. The mirror is told about these outputs,
         so that it does not send them to the other hosts before a later batch begins.
