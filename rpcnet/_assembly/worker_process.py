@@ -322,24 +322,25 @@ class WorkerProcessAssembly:
     def _drain(self, argument: Any) -> None:
         """Begin to drain, which means to finish the running calls before this process ends.
 
-        If the whole node drains, also refuse the waiting calls that should go to other nodes.
+        If the whole node drains, also refuse the waiting calls that should go to other nodes. The argument of
+        ``Message.DRAIN`` tells the cases apart::
 
-        Args:
-            argument: the argument of ``Message.DRAIN``. If the whole node drains, it is ``(the services that other
-                nodes have, the seconds until the drain ends)``. An older node omits the seconds, and a node with
-                version 1 only sends True. If only this process is being replaced, the argument is false.
+            a false value           only this process is being replaced
+            [elsewhere, seconds]    the node drains: the services that other nodes have, and the time until the end
+            [elsewhere]             the same from an older node, without a time limit
+            True                    the same from a node with version 1, which names no services either
         """
         self._draining.set()
         if not argument:
             return  # This process is only being replaced, so it finishes all of its calls.
         # `hand_back` refuses the waiting calls of the services in `elsewhere`, so that their callers try other nodes.
-        # With None, it refuses the waiting calls of all services. `seconds` is an empty list if the node has sent none.
+        # With None, it refuses the waiting calls of all services.
         if argument is True:
             elsewhere = None
-            seconds = []
+            time_limits = []
         else:
-            elsewhere, *seconds = argument
-        self._table.hand_back(self._name, elsewhere, min(seconds, default=math.inf))
+            elsewhere, *time_limits = argument
+        self._table.hand_back(self._name, elsewhere, min(time_limits, default=math.inf))
 
     async def _send_metrics_on_request(self) -> None:
         while True:

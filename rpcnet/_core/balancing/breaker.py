@@ -144,10 +144,11 @@ class Breakers:
 
         # Count the outcome. For an ejected node, only a trial counts, and that trial alone decides.
         ejection = self._ejections.get(node, ALL_METHODS)
-        # The first trial starts a *probation*, after which the node is restored unless a trial has failed.
-        # ``restored_at`` is the end of the probation, so it is infinite as long as no trial has begun.
-        if ejection is not None and (begun < ejection.since or ejection.restored_at == math.inf):
-            return  # The call is no trial: it began before the ejection, or had no other worker to go to.
+        # A call is not a trial if it began before the ejection, or if no trial has begun yet, as an infinite
+        # ``restored_at`` shows. In the second case, the call only went to this node for lack of another worker.
+        is_ignored = ejection is not None and (begun < ejection.since or ejection.restored_at == math.inf)
+        if is_ignored:
+            return
         self._count(record, verdict, now)
         if verdict is Verdict.SUCCEEDED:
             if ejection is not None:
@@ -156,9 +157,10 @@ class Breakers:
             # A trial has failed, or the breaker trips. The counts start again.
             record.ejections += 1
             record.in_a_row = record.calls = record.failures = record.earlier_calls = record.earlier_failures = 0
-            pause = self._time_of(record)
+            pause = self._pause_of(record)
             # ``Tie.STRICT_KEY`` makes all calls avoid the node, even the calls whose key belongs to it.
-            # ``fails_after`` makes the probation longer for a node that takes long to fail.
+            # A node whose trial does not end is restored after a while. ``fails_after`` makes that wait longer for a
+            # node that takes long to fail.
             self._ejections.add(
                 Ejection(node, ALL_METHODS, Reason.BREAKER, now, pause, fails_after=now - begun, breaks=Tie.STRICT_KEY)
             )
@@ -189,7 +191,7 @@ class Breakers:
             calls >= policy.min_calls and failures >= policy.failure_ratio * calls
         )
 
-    def _time_of(self, record: _Record) -> float:
+    def _pause_of(self, record: _Record) -> float:
         """Return the seconds for which a node is ejected this time."""
         policy = self._policy
         return min(policy.max_ejection, policy.ejection * 2.0 ** min(record.ejections - 1, _MAX_DOUBLINGS))
@@ -197,9 +199,9 @@ class Breakers:
     def _forget(self, now: float) -> None:
         """Drop the nodes whose last failure is long ago, and the least recent ones if there are still too many."""
         # After its last failure, a record is kept for the window plus twice the longest pause.
-        latest = now - self._policy.window - 2 * self._policy.max_ejection
+        keep_since = now - self._policy.window - 2 * self._policy.max_ejection
         while self._records:
             key, record = next(iter(self._records.items()))
-            if record.failed_at >= latest and len(self._records) < _MAX_WATCHED:
+            if record.failed_at >= keep_since and len(self._records) < _MAX_WATCHED:
                 return
             del self._records[key]

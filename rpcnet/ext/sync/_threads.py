@@ -151,8 +151,10 @@ class ClientThread:
         """
         while (opened := self._opened) is None:
             self.check_not_current()
-            seconds = next_wait(until)  # only a part of the remaining time, and 0 once the deadline has passed
-            if not self._settled.wait(seconds) and not seconds:
+            seconds = next_wait(until)  # only a part of the remaining time
+            deadline_has_passed = not seconds
+            has_settled = self._settled.wait(seconds)
+            if deadline_has_passed and not has_settled:
                 if (reason := self._environment.retry_reason) is not None:
                     raise Unavailable(reason, never_ran=True)  # as when the client itself gives up
                 raise CallTimeout(f"the deadline passed while connecting to {self._peer}", never_ran=True)

@@ -173,8 +173,11 @@ class ProjectFiles:
         # Keep the latest other batch, and then this batch.
         of_other_batches = [(earlier, moment) for earlier, moment in self._deliveries.items() if earlier is not batch]
         self._deliveries = dict([*of_other_batches[-1:], (batch, self.mirror.ledger.now())])
+        if parcel.remote is None:  # No files had to come back.
+            return parcel.outcomes
         # `receipt` describes the latest fetch from the host. If that has failed, its error replaces all results.
-        if parcel.remote is None or not (problem := parcel.remote.receipt.problem):
+        problem = parcel.remote.receipt.problem
+        if not problem:
             return parcel.outcomes
         error = self._error([problem])
         for position, outcome in parcel.outcomes.items():
@@ -243,7 +246,10 @@ class ProjectFiles:
         """Raise one ``OSError`` for all unseen errors, and for files that a host has written after the last fetch."""
         errors = self._unseen()
         self._errors = []
-        _raise(list(dict.fromkeys(map(str, errors))) + ([] if self.mirror is None else self.mirror.late_writes()))
+        problems = list(dict.fromkeys(map(str, errors)))
+        if self.mirror is not None:
+            problems += self.mirror.late_writes()
+        _raise(problems)
 
 
 def _mirror_of(project: Project, *, idempotent: bool) -> Mirror:
