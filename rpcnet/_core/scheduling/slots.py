@@ -316,15 +316,16 @@ class SlotScheduler(Generic[C, P]):
         if method in caller.arrivals:
             caller.arrivals[method].fade()  # A small call lowers the estimate of this caller's upload time.
         if offer is not None and offer.promises_slot:
-            return self._on_promised(call, method, capacity)
+            return self._admit_promised(call, method, capacity)
         if offer is None:
             if self._turns:
                 return Verdict.RETURN  # The call must not overtake the callers that wait.
-            if capacity.spare(method, *self._promised) + self._prefetch(caller, method, capacity, now) <= 0:
-                return Verdict.RETURN  # There is no room.
+            room_left = capacity.spare(method, *self._promised) + self._prefetch_limit(caller, method, capacity, now)
+            if room_left <= 0:
+                return Verdict.RETURN
         # The call was prefetched, or has come without an offer and found room. If it has to wait, it is returned after
         # twice the longest time that a short call takes, which is `_SHORT` horizons.
-        return self._on_prefetched(call, method, capacity, now + 2 * _SHORT * _horizon(caller))
+        return self._admit_unpromised(call, method, capacity, now + 2 * _SHORT * _horizon(caller))
 
     def on_large_call(self, call: C, caller: P, method: int, capacity: Capacity, now: float) -> Verdict | None:
         """Decide about a loose call that is too large to be returned and sent again without need.
@@ -338,8 +339,9 @@ class SlotScheduler(Generic[C, P]):
             # An old caller does not measure its uploads, so this node does.
             caller.arrivals.setdefault(method, Arrivals()).record(offer.made_at, now)
         if offer.promises_slot:
-            return self._on_promised(call, method, capacity)
-        return self._on_prefetched(call, method, capacity, now + self._patience(method, now - offer.made_at))
+            return self._admit_promised(call, method, capacity)
+        returns_at = now + self._patience(method, now - offer.made_at)
+        return self._admit_unpromised(call, method, capacity, returns_at)
 
     def on_tentative_call(self, call: C, caller: P, method: int, now: float) -> Verdict:
         """Hold a call that may only start when its caller has confirmed it.
@@ -369,19 +371,19 @@ class SlotScheduler(Generic[C, P]):
         """
         return OFFER_TIMEOUT + (self.durations[method].mean or 0.0) + 2 * upload
 
-    def _on_promised(self, call: C, method: int, capacity: Capacity) -> Verdict:
+    def _admit_promised(self, call: C, method: int, capacity: Capacity) -> Verdict:
         """Start a call that was promised a slot. If the slot is taken after all, hold the call until the next is free.
 
         That can happen after a decline or an expiry, because calls and declines do not say which offer they belong to.
 
         The call cannot be returned any more, so only ``concurrency`` limits it, as for a bound call. But its slot was
-        kept for it, so it goes ahead of the held calls, unlike in :meth:`_on_prefetched` and :meth:`on_bound_call`.
+        kept for it, so it goes ahead of the held calls, unlike a bound call or a call without a promise.
         """
         if capacity.spare(method, self._starting, is_bound=True) > 0:
             return Verdict.START
         return self._hold(call, _Held(method))
 
-    def _on_prefetched(self, call: C, method: int, capacity: Capacity, returns_at: float) -> Verdict:
+    def _admit_unpromised(self, call: C, method: int, capacity: Capacity, returns_at: float) -> Verdict:
         """Start a loose call that was promised no slot, unless others come first; else hold it until ``returns_at``."""
         if not self._held[method] and capacity.spare(method, self._starting, self._held) > 0:
             return Verdict.START
@@ -532,7 +534,7 @@ class SlotScheduler(Generic[C, P]):
         # Each of these callers gets one message with all of its new offers.
         for waiter, count in counts.items():
             slots = capacity.slots_of(waiter.method)
-            room = slots + self._prefetch(waiter.caller, waiter.method, capacity, now)
+            room = slots + self._prefetch_limit(waiter.caller, waiter.method, capacity, now)
             # The message says how many of the new offers are early. The new offers are the last `count` entries of
             # `waiter.offers`. An old caller, whose `upload` is None, is not told, so no entry is inspected for it.
             n_inspected = 0 if waiter.demand.upload is None else count
@@ -543,20 +545,22 @@ class SlotScheduler(Generic[C, P]):
 
     def _next_to_start(self, capacity: Capacity) -> C | None:
         """Return the oldest held call that can have a slot now; None if there is none."""
-        blocked: dict[int, int] = {}  # The methods whose oldest call cannot start, and how many calls each has here.
+        # The calls of one method start in order. So a method is *blocked* if its oldest call cannot start.
+        blocked: dict[int, int] = {}  # The number of held calls of each blocked method.
         for call, held in self.held.items():
-            if held.method not in blocked and held.consent is not _Consent.REQUESTED:
-                has_slot = capacity.spare(held.method, self._starting, is_bound=not held.is_loose) > 0
-                if has_slot and (held.consent is _Consent.GIVEN or self._has_unoffered_slot(held, capacity)):
-                    return call
-                blocked[held.method] = self._held[held.method]
-                # A younger call can only start if its method has another limit, and is not blocked too. So stop if
-                # all methods have the same limit, or if the blocked methods account for all held calls.
-                if capacity.of_method is None or sum(blocked.values()) == len(self.held):
-                    break
+            if held.method in blocked or held.consent is _Consent.REQUESTED:  # A `REQUESTED` call already has its slot.
+                continue
+            has_slot = capacity.spare(held.method, self._starting, is_bound=not held.is_loose) > 0
+            if has_slot and (held.consent is _Consent.GIVEN or self._has_slot_for_tentative(held, capacity)):
+                return call
+            blocked[held.method] = self._held[held.method]
+            # A younger call can only start if its method has another limit, and is not blocked too. So stop if all
+            # methods have the same limit, or if the blocked methods account for all held calls.
+            if capacity.of_method is None or sum(blocked.values()) == len(self.held):
+                break
         return None
 
-    def _has_unoffered_slot(self, held: _Held, capacity: Capacity) -> bool:
+    def _has_slot_for_tentative(self, held: _Held, capacity: Capacity) -> bool:
         """Return whether a tentative call can have a slot other than the ones that are promised to its own caller.
 
         If it took such a slot, the call that is on its way to that slot would have to wait here, and would be lost with
@@ -580,7 +584,7 @@ class SlotScheduler(Generic[C, P]):
             # number of calls that were already taken in advance.
             spare = capacity.spare(method, *self._promised)
             promises_slot = spare > 0 or (has_ended and self._was_overtaken(method, capacity))
-            has_room = promises_slot or spare + self._prefetch(caller, method, capacity, now) > 0
+            has_room = promises_slot or spare + self._prefetch_limit(caller, method, capacity, now) > 0
             if has_room or spare + self._early_slots(waiter, capacity, now) > 0:
                 expires_at = now + OFFER_TIMEOUT + 2 * _horizon(caller)
                 self._reserve(waiter, _Reservation(now, expires_at, promises_slot, is_early=not has_room))
@@ -641,7 +645,7 @@ class SlotScheduler(Generic[C, P]):
         if len(waiter.offers) < waiter.demand.wanted:
             self._turns[waiter] = None
 
-    def _prefetch(self, caller: P, method: int, capacity: Capacity, now: float) -> int:
+    def _prefetch_limit(self, caller: P, method: int, capacity: Capacity, now: float) -> int:
         """Return how many calls may wait here beyond the slots, so that no slot is idle while an offer travels.
 
         For example, with a horizon of 0.1 s, 4 slots whose calls take 0.05 s finish 8 calls, so 8 are prefetched.
