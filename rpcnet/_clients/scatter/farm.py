@@ -102,7 +102,10 @@ class Farm:
     on_change: Callable[[], object] | None = None
     """Called in the thread of a caller when ``supply`` may have changed; None once the ``scatter`` has ended."""
     supply: Supply | None = attrs.field(factory=Supply)
-    """The sum over all stages; None until the first worker of a scattered method has answered.
+    """The sum over all stages; None while the window waits for the first connections.
+
+    The window sets None when a method is scattered. ``Stage.poll`` replaces it when the first worker has answered, or
+    after ``_TIME_TO_CONNECT``.
 
     ``sending_for`` is summed too. But it only matters with a timeout, which means a scattered method and one stage.
     """
@@ -213,9 +216,11 @@ class Stage:
     def _measure(self) -> Supply | None:
         """Return the supply of this stage; None if no worker is connected.
 
-        The workers fall into three groups. Those without a connection are assumed to be like the connected workers.
-        Those in ``slow_alone`` have a slow link of their own, so they get no more items, but do not hold back the farm.
-        For the rest, in ``others``, unfinished uploads mean that further items must wait.
+        The workers fall into three groups:
+
+        * A worker without a connection is assumed to be like the connected workers.
+        * A worker in ``slow_alone`` has a slow link of its own. It gets no more items, but does not hold back the farm.
+        * A worker in ``others`` may share its link with the rest, so its unfinished uploads make further items wait.
         """
         workers = self.caller.connections(self.target)  # has None for each worker without a connection
         if workers is None:
@@ -274,10 +279,10 @@ class Stage:
     def _slow_on_their_own(
         self, connected: dict[ClientSession, RemoteSlots], uploading_since: dict[ClientSession, float], now: float
     ) -> set[ClientSession]:
-        """Return the connections with slow uploads, if those uploads have proved not to delay the idle connections.
+        """Probe the idle connections, and return the connections whose slow uploads have proved not to delay them.
 
-        Otherwise, return an empty set. To get that proof, the idle connections are probed. If no probe is delayed, the
-        slow uploads must be using other links, and need not hold back the rest of the farm.
+        The result has all connections with slow uploads, or none. If no probe is delayed, the slow uploads must be
+        using other links, and need not hold back the rest of the farm. Each call uses the answers to earlier probes.
 
         For example, one of ten workers is behind a slow VPN. The other nine answer probes as quickly as ever, so they
         should get further items. But if this machine's own uplink is full, all probes are late, and all items wait.

@@ -82,6 +82,17 @@ _IN_THREAD = (
 class ManyCalls(ABC):
     """The calls for many items, shared by the task that makes them and the reader of the results.
 
+    Each of the two tasks has one place where it waits::
+
+        task          waits in     for                                  woken by
+        reader        `_readable`  its next result                      `_on_result`
+                                   the end of the `scatter`             `_end`
+        calling task  `_capacity`  room in the window                   `take`, `_on_result`, `_on_slots`
+                                   after the last item: no `_pending`   `_MethodCalls._on_end`
+
+    The end, ``_is_over``, comes when :meth:`run` ends. If the window has failed, ``_stop_if_failed`` declares the end
+    earlier, so that the reader gets the error while the calls are still being cancelled.
+
     Args:
         name: the name of the method or function.
         thread: the thread of the Trio run.
@@ -173,9 +184,9 @@ class ManyCalls(ABC):
     async def _take_items(self, items: list[Any]) -> None:
         """Make the calls, in the way that suits the kind of iterable."""
         if isinstance(items[0], AsyncIterable):
-            # An asyncio generator runs in another task, and could change an item before this task gets it. To prevent
-            # that, the generator's task calls `_slot_for` as soon as the item is yielded, and `slot_for` only converts
-            # what is not a slot yet. For any other iterable, `slot_for` is `_slot_for` itself.
+            # Usually this returns `_slot_for` unchanged. But an asyncio generator runs in another task, and could
+            # change an item before this task gets it. So that task is made to call `_slot_for` as soon as an item is
+            # yielded, and the returned function only converts the items that have no slot yet.
             slot_for = converting_at_source(items[0], self._slot_for)
             await self._call_each(self._counted(items), slot_for)
         elif is_in_memory(items[0]):
@@ -197,8 +208,8 @@ class ManyCalls(ABC):
     def _counted(self, items: list[Any]) -> Any:
         """Remove the iterable from its list and return it.
 
-        The window, which has the iterable too, asks for its length only now. ``len`` may block, so it must run in the
-        thread that iterates.
+        This also makes the window count the items, if the iterable has a length. ``len`` may block, so call this
+        method in the thread that iterates.
         """
         self.window.count_items()
         return items.pop()
@@ -235,8 +246,8 @@ class ManyCalls(ABC):
         async with iterating(values) as iterator:
             window = self.window
             left_in_turn = _CALLS_PER_TURN
-            # The deadline of the calls is cached, and None means that it must be looked up again. It can only change
-            # while this task waits, or while a generator runs. So the cache only helps for items that are in memory.
+            # The deadline of the calls can only change while a generator runs, or while this task waits. So items that
+            # are in memory reuse the deadline until the next wait, which resets it to None.
             deadline = None
             async for value in iterator:
                 slot = slot_for(value)
@@ -393,7 +404,7 @@ class _MethodCalls(ManyCalls):
         if attempt.result is not None:
             slot.peer = attempt.peer
         try:
-            # This returns the result, or one of two markers. `defers` asks it to leave the decoding to the reader.
+            # This returns `UNFINISHED`, `ENCODED` or the result. `defers` asks it to leave the decoding to the reader.
             value = attempt.complete(defers=True)
         except BaseException as error:  # noqa: BLE001 - raised in a task
             attempt.raised = error  # `Caller.finish` ends the call with this error.

@@ -108,11 +108,23 @@ class Fetch:
 
 @attrs.define(eq=False)
 class _Wanted:
-    """A body that a record needs and that is not here."""
+    """A body that a record needs and that is not here.
+
+    ``MetadataStore`` moves it through these states::
+
+        state      sign                            what follows
+        new        `is_spread` is False            `due` postpones it by a random time, unless many bodies are due
+        scheduled  `at` is a time                  at that time, `due` requests it, or postpones it for lack of room
+        requested  a `Fetch` in `_asked` has it    `at` is ignored; a failure schedules it again, or gives it up
+        given up   `at` is None                    `want` replaces it with a new `_Wanted`
+
+    In any state, it is removed when the body arrives, or when no record needs the body any more.
+    """
 
     at: float | None
     """When to request the body next; None if the attempts were given up."""
     attempts: int = 0
+    """How many attempts have failed."""
     is_spread: bool = False
     """Whether the first attempt has already been postponed by its random time."""
 
@@ -191,12 +203,16 @@ class MetadataStore:
             self.want(new, now)
 
     def want(self, digest: bytes, now: float) -> None:
-        """Request a body again if a record needs it and the attempts were given up; otherwise do nothing."""
+        """Begin the attempts for a body that a record needs, unless the body is here or the attempts are under way.
+
+        If earlier attempts were given up, they start over.
+        """
         if digest not in self._owners or self.is_wanted(digest):
             return
         known = self.body(digest)
         if known is not None:
-            # The body may be this node's own, which others share. It must stay even if this node's tags change.
+            # The body may be here only as this node's own. Store it for the other owners too, because this node's tags
+            # may change.
             self._keep(digest, known)
         else:
             self._wants[digest] = _Wanted(now)
@@ -306,7 +322,7 @@ class MetadataStore:
         return [digest for fetch, _ in self._asked.values() for digest in fetch.digests]
 
     def _spread(self, want: _Wanted, now: float, n_peers: int) -> bool:
-        """Postpone a first attempt by a random time, once; return whether this was done."""
+        """Postpone a body by a random time, unless that was done before; return whether the body must now wait."""
         if want.is_spread:
             return False
         want.is_spread = True

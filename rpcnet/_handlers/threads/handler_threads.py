@@ -101,7 +101,21 @@ class Job(ThreadWait):
 
 
 class HandlerThreads:
-    """The threads of one server."""
+    """The threads of one server.
+
+    The life of a job:
+
+    1. The event loop calls ``start``, which puts the job into ``_waiting``, or passes it to its home thread. A short
+       job also enters ``_short`` and ``_awaited``.
+    2. A thread takes the job and runs it. The outcome is now in ``job.unreported``.
+    3. The thread calls ``_report``, which moves the outcome to ``job.outcome``, and puts the job into ``_ended``.
+    4. The event loop calls ``_finish_ended``, which passes on the outcome. There are two ways to this step:
+
+       * If the job was in ``_awaited``, ``wait_briefly`` takes the step. The thread removes the job from ``_awaited``.
+         If that was the last job there and the loop is blocking, the thread unblocks it by releasing ``_done``.
+       * Otherwise, the thread schedules ``_deliver``, unless that is scheduled already. This includes a short job
+         that is late, because ``wait_briefly`` empties ``_awaited`` when it stops waiting.
+    """
 
     def __init__(self) -> None:
         self.homes: dict[int, HomeThread] = {}
@@ -116,14 +130,11 @@ class HandlerThreads:
         self._ended: deque[Job] = deque()
         """The jobs whose outcome the event loop has yet to deliver."""
         self._is_reported = False
-        """Whether the event loop has already been woken for the jobs in ``_ended``.
-
-        The first thread that ends a job sets this and schedules ``_deliver``, which clears it.
-        """
+        """Whether a thread has scheduled ``_deliver``, and the event loop has not begun to run it."""
         self._short: list[Job] = []
-        """The jobs for which the event loop is going to block."""
+        """All short jobs since the last ``wait_briefly``, including those that have ended."""
         self._awaited: set[Job] = set()
-        """The short jobs that have not ended. The last one to end releases ``_done``, on which the loop blocks."""
+        """The jobs of ``_short`` that have not ended."""
         self._done: threading.Lock | None = None
         """The lock on which ``wait_briefly`` blocks; None while the event loop is not blocking."""
         self._backoffs = defaultdict[int, _Backoff](_Backoff)

@@ -8,6 +8,17 @@ A *ticket* is a TLS session ticket: a secret from an earlier connection, which r
 handshake, and allows *early data* before that handshake is complete. :class:`EndpointIdentity`, in the second half of
 this file, holds the certificate and the tickets of an endpoint, and verifies its peers.
 
+The states of a link, from first to last. A link may skip any state between the first and the last::
+
+    state         sign                  entered when
+    in handshake  none of those below   the link is created
+    early         `is_early`            the endpoint lets data flow on the strength of a ticket
+    ready         `proof` is set        the endpoint has verified the peer; this clears `is_early`
+    closing       `closing` is set      the owner calls `close`, or the endpoint refuses or gives up the handshake
+    closed        `closed` is set       the endpoint ends the link; `link_closed` follows
+
+An earlier sign may stay set in a later state, so use the properties ``is_ready`` and ``carries_data``.
+
 The rules for a link:
 
 * The owner writes, resets and closes. It learns everything else from the callbacks of its :class:`LinkHandler`.
@@ -194,6 +205,15 @@ class _LinkState:
 class QuicLink(_LinkState):
     """One connection, made by ``QuicEndpoint.dial`` or passed to the endpoint's ``accept``.
 
+    The link counts its unacknowledged bytes lazily. An owner that has paused learns in these steps that it may go on:
+
+    1. Each write adds to ``_buffered``. The owner sees too many bytes, sets ``awaits_progress``, and pauses.
+    2. A datagram arrives, or a stream is reset. This only sets ``acked``: ``_buffered`` may now be too high.
+    3. The endpoint, or any reader of :attr:`buffered_bytes`, calls :meth:`count`. That clears ``acked``, corrects
+       ``_buffered``, and sets ``has_shrunk`` if the number has fallen.
+    4. The endpoint sees ``has_shrunk``, and calls :meth:`report_progress`. That clears ``has_shrunk`` and
+       ``awaits_progress``, and calls the owner's ``link_progress``.
+
     Args:
         make_engine: creates the connection underneath.
         handler: receives the callbacks; None for an accepted link until its peer is verified.
@@ -295,8 +315,8 @@ class QuicLink(_LinkState):
     def remembered(self) -> object:
         """The value that was passed to :meth:`remember` on an earlier connection to the same *process* of this peer.
 
-        A restarted peer does not count, so the value is None unless the process is recognized. A ticket identifies it.
-        After the handshake, so does its certificate, if each process makes a certificate of its own.
+        The value is None unless the process is recognized, so a restarted peer has no value. During the handshake,
+        only a ticket identifies the process. Afterwards its certificate does too, if each process makes its own.
         """
         if self.proof is not None:
             return self.memory.value
@@ -317,12 +337,7 @@ class QuicLink(_LinkState):
         self.count(self.engine.unacknowledged_bytes)
 
     def count(self, unacknowledged: int) -> None:
-        """Set :attr:`buffered_bytes` to the engine's current count.
-
-        Counting is lazy. An acknowledgement only sets ``acked``, and this method runs when the number is next needed.
-        If the number has fallen, this method sets ``has_shrunk``. The endpoint sees that flag later, and calls
-        :meth:`report_progress`.
-        """
+        """Set :attr:`buffered_bytes` to the engine's current count, and note whether the number has fallen."""
         self.acked = False
         if unacknowledged < self._buffered:
             self.has_shrunk = True  # Any reader of `buffered_bytes` may get here, so leave a flag for the endpoint.
@@ -438,8 +453,9 @@ class Configure(Protocol[C_co]):
 class _Process:
     """A peer whose certificates were verified.
 
-    With a shared secret, each process makes its own certificate, so the same certificate means the same process. Only
-    then is this object cached, which saves verifying the certificate again, and keeps ``memory`` without a ticket.
+    This object is cached only if the cluster uses a shared secret. Each process then makes its own certificate, so the
+    same certificate means the same process. The cache saves verifying the certificate again, and passes ``memory`` to
+    the next link even without a ticket.
     """
 
     proof: Proof
@@ -462,6 +478,13 @@ class EndpointIdentity(Generic[C_co]):
     * A client uses a ticket only for the address and name for which it has obtained the ticket.
     * A server keeps its own copy of each ticket in memory. An unknown ticket, perhaps from before a restart, does no
       harm: the certificates are then exchanged as usual.
+
+    The life of a ticket:
+
+    1. The server's engine sends the ticket, and passes it to the function of :meth:`keeper`.
+    2. Once the server has verified the client, :meth:`give` stores the server's copy in ``_given``.
+    3. The client's engine passes the ticket to its own function of :meth:`keeper`, which stores it in ``_obtained``.
+    4. At the next dial, :meth:`ticket_for` removes the client's copy, and :meth:`find` removes the server's copy.
 
     Args:
         security: issues this node's certificate and verifies those of others.
