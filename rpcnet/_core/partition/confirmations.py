@@ -63,7 +63,26 @@ _SEARCHED = 2 * MAX_DIGESTS  # A digest from another node is only looked up amon
 
 
 class Confirmations:
-    """The answers that a node has collected from its voters, while its side is *writable*, that is, may continue."""
+    """The answers that a node has collected from its voters, while its side is *writable*, that is, may continue.
+
+    The node is in one of three states::
+
+        state             condition                     what `collect` returns
+        not collecting    `wanted` is empty             0
+        sharing           `wanted`, and `_is_sharing`   1 or 2 if `_round_at` has come; otherwise 0
+        asking directly   `wanted`, and not sharing     4 in every step; 8 in the first step after a round of sharing
+
+    :meth:`collect` sets ``wanted`` from the pending changes, and :meth:`stop` empties it. Answers switch between the
+    last two states: ``_pace`` ends sharing when ``_patience`` reaches 0, and resumes it when an answer comes from a
+    node that is collecting. :meth:`stop` leaves ``_patience`` as it is.
+
+    While the node is sharing, ``_round_at`` moves like this:
+
+    1. In a large cluster, the node first waits (``_timing``). Each step of that wait sets the round two steps ahead.
+    2. When ``_round_at`` has come, :meth:`collect` asks. In case no answer comes, it schedules the next round after one
+       step or after ``_pause``, whichever is longer.
+    3. An answer brings the next round forward, to ``_pause`` after that answer at the latest.
+    """
 
     def __init__(self, voters: Voters, strategy: QuorumStrategy | None) -> None:
         self._voters = voters
@@ -71,19 +90,18 @@ class Confirmations:
         self._answers: dict[tuple[str, int], float] = {}
         """The latest time at which each process is known to have been on this side, by (node id, boot id)."""
         self.wanted: tuple[bytes, ...] = ()
-        """The generations that the latest pending changes have begun, the oldest first, as digests of their voters.
-        Questions list them, and a node that has one of these generations too answers with its tally."""
+        """The digests of the generations that await confirmation, the oldest first; only the latest ``MAX_DIGESTS``.
+
+        Each question lists these digests. If its receiver has one of the generations too, it answers with its tally.
+        """
         self._patience = _PATIENCE
         """How many more answers may come from nodes that are not collecting, before sharing ends."""
         self._n_extra = 0
-        """Extra questions for the first step after sharing has ended, which make up for the lost time.
-
-        Each round of sharing sets this, and the first :meth:`collect` without sharing uses it up.
-        """
+        """Extra questions for the first step after sharing has ended, which make up for the lost time."""
         self._pause = _LEAST_PAUSE
         """Seconds from an answer to the next round of sharing."""
         self._round_at = -math.inf
-        """When the next round of sharing is due. :meth:`collect` sets it, and an answer may bring it forward."""
+        """When the next round of sharing is due. The initial value means immediately."""
         self._until = -math.inf
         """The last result of :meth:`until`. The changes up to that time are not checked again."""
 
@@ -115,8 +133,8 @@ class Confirmations:
         """
         voters = self._voters
         live = voters.generations.live
-        # Answers from before the first change confirm nothing. `live[0]` is the old generation, so that change has
-        # begun `live[1]`. This node's own answer is always fresh.
+        # `live[0]` is the oldest generation, so the first change happened at `live[1].since`. Earlier answers confirm
+        # nothing, and are dropped. This node itself counts as having answered just now.
         self._answers = {process: at for process, at in self._answers.items() if at >= live[1].since}
         self._answers[voters.local_id, voters.nodes[voters.local_id].boot_id] = now
         until = self.until()
@@ -127,9 +145,9 @@ class Confirmations:
             return 0
 
         wait, self._pause = self._timing(pending, now, interval)
-        after_next_step = now + 2 * interval  # The next step comes before this time, and may postpone the round again.
+        after_next_step = now + 2 * interval
         if not self._is_sharing:
-            # Without sharing, the node asks in every step.
+            # The node asks in every step, and needs no round in between. So keep the round behind the next step.
             self._round_at = after_next_step
             n_questions = MOST_QUESTIONS + self._n_extra
             self._n_extra = 0
@@ -200,9 +218,10 @@ class Confirmations:
         node = self._voters.nodes.get(standing.sender)
         # ``asked_at`` is this node's own time of the question, which the answer repeats. It cannot be in the future.
         if node is not None and standing.asked_at <= now:
-            # ``standing.age`` says when the sender was last *sure*, that is, writable and trusting its own voters. It
-            # confirms no change after that. The age is infinite for a new node, which has never been sure. Such a node
-            # holds on to no older voters of its own, so its answer counts as of the time of the question.
+            # An answer confirms the changes up to the earlier of two times: when this node asked, and when the sender
+            # was last *sure*, that is, writable and trusting its own voters. That was ``standing.age`` seconds ago.
+            # A new node has never been sure, so its age is infinite. But it holds on to no older voters of its own,
+            # so only the time of the question limits its answer.
             sure_at = now if math.isinf(standing.age) else now - standing.age
             self._credit((node.id, node.boot_id), min(standing.asked_at, sure_at))
             if standing.tally is not None:
@@ -255,9 +274,11 @@ class Confirmations:
                 self._credit(process, min(asked_at - (age + 1) * tally.unit, limits[age]))
 
     def tally(self, question: AskStanding, now: float) -> Tally | None:
-        """Return the collected answers that may help the asker; None if there are none.
+        """Return the collected answers that may help the node that has sent ``question``.
 
-        A blind node returns an empty tally instead of None, so that the asker does not stop sharing immediately.
+        The result also tells that asker whether sharing is worthwhile; see ``_pace``. If this node has nothing to
+        share, it returns None, which may end the asker's sharing immediately. A blind node returns an empty tally
+        instead, which only counts against the asker's patience.
         """
         if not question.generations:
             return None  # The asker is not collecting.
@@ -270,7 +291,8 @@ class Confirmations:
         # An age is sent in one byte, so the unit is chosen such that the oldest common generation just fits.
         since = min(generation.since for generation in common)
         unit = max((now - since) / (NO_ANSWER - 1), _LEAST_UNIT)
-        # This node's own answer is left out. It only counts for the asker if this node is sure, which ``note`` checks.
+        # Leave out this node's own answer. The asker's ``note`` credits that answer separately, and only up to the time
+        # at which this node was last sure.
         ages = {
             process: int((now - at) / unit)
             for process, at in self._answers.items()
@@ -285,11 +307,18 @@ class Confirmations:
 
 
 def _latest_times_by_age(live: Sequence[Generation], tally: Tally) -> list[float]:
-    """Return, for each age that an answer in a tally can have, the latest time at which it may count on this node.
+    """Return a list that maps the age of an answer in a tally to the latest time that this node may credit to it.
 
-    For example, this node has the generations G1, G2 and G3. The tally's sender began G2 ten units ago, and does not
-    have G3. An answer with an age below 10 then counts as given just before this node began G3, at the latest. So it
-    confirms the change to G2, but not the change to G3. An older answer confirms nothing.
+    This enforces the second rule of :meth:`Confirmations._merge`. An answer confirms the changes up to its time, so
+    limiting that time keeps it from confirming a change that the tally's sender had not made when the answer came.
+
+    For example, this node has the generations G1 to G4. The tally lists G2, which its sender began 10 units ago, and
+    G3, which its sender began 4 units ago::
+
+        age of the answer   the sender then had   limit                            confirms at most
+        0 to 3              G3                    just before this node began G4   the changes to G2 and G3
+        4 to 9              G2                    just before this node began G3   the change to G2
+        10 or more          neither               minus infinity                   nothing
 
     Two generations of the same processes have the same digest, and count as one. That is safe, because the voters that
     remain after expiry are then voters that the sender has had too.
@@ -299,9 +328,8 @@ def _latest_times_by_age(live: Sequence[Generation], tally: Tally) -> list[float
     # On this node, each generation is the newest one until just before its successor begins.
     ends = [*(math.nextafter(successor.since, -math.inf) for successor in live[1:]), math.inf]
     for generation, end in zip(live, ends, strict=True):
-        # The answers that are younger than the generation reached the sender after it had begun that generation.
-        # A generation that the sender lacks has the age 0, and sets nothing. Later generations overwrite the limits of
-        # the youngest answers with later times.
+        # In the example, G2 sets the limits of the ages 0 to 9, and G3 then overwrites the limits of 0 to 3. G1 and G4
+        # are not in the tally, so they get the age 0 and set nothing.
         age = ages_at_sender.get(generation.roll.digest, 0)
         limits[:age] = [end] * age
     return limits

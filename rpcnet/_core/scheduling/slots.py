@@ -115,7 +115,10 @@ class Capacity(NamedTuple):
     """Returns the capacity of one method, if the methods that share these slots also have limits of their own."""
 
     def spare(self, method: int, *claims: Counter[int], is_bound: bool = False) -> float:
-        """Return how many more calls of a method could start after the ``claims``, which count calls by method.
+        """Return how many more calls of a method could start after the ``claims``.
+
+        A *claim* is a call that does not run yet, but for which room is kept. Each counter has a number of claims for
+        each method. If the claims exceed the free slots, the result is negative by that excess.
 
         For example, the methods f and g share 4 free slots, f may only use 1, and 3 calls of f are held. These take
         just one shared slot, so that they do not keep g waiting. The result is 3 for g, and -2 for f.
@@ -134,9 +137,8 @@ class Capacity(NamedTuple):
         own_left = math.inf
         for claimant, count in counts.items():
             own_limit = self.of_method(claimant).allowed if is_bound else self.of_method(claimant).free
-            # The calls beyond a method's own limit cannot start anyway, so they take no shared slot. If that limit is
-            # not below the shared one, it restricts nothing, and all calls count. The result may then be negative,
-            # which tells how many calls were taken in advance.
+            # If the method's own limit is the stricter one, its claims beyond that limit cannot start anyway, so they
+            # take no shared slot. Otherwise all its claims count, even if they make `shared_left` negative.
             shared_left -= min(count, max(own_limit, 0)) if own_limit < shared_limit else count
             if claimant == method:
                 own_left = own_limit - count
@@ -167,25 +169,29 @@ class _Reservation(NamedTuple):
 
 
 class _Consent(enum.Enum):
-    """Whether the caller of a held call allows its start.
-
-    A tentative call begins as ``NEEDED``. When it gets a slot, ``advance`` changes that to ``REQUESTED``, and
-    ``on_confirm`` then releases the call. All other calls have ``GIVEN`` from the start.
-    """
+    """Whether the caller of a held call allows its start; see the table in :class:`_Held`."""
 
     GIVEN = enum.auto()
+    """The call is not tentative."""
     NEEDED = enum.auto()
     """The call is tentative, and has no slot yet."""
     REQUESTED = enum.auto()
-    """The call has a slot, and its caller has been asked.
-
-    The call stays in the dict ``held``, so that it is returned if no confirmation comes. But its claim on a slot has
-    moved from the counter ``_held`` to ``_starting``.
-    """
+    """The call is tentative, has a slot, and its caller has been asked to confirm it."""
 
 
 class _Held(NamedTuple):
-    """A call that waits at this node."""
+    """A call that waits at this node.
+
+    The call is in one of four states::
+
+        state                           returns_at   consent     next step
+        bound, or promised a slot       infinite     GIVEN       `advance` starts it
+        loose, and promised no slot     finite       GIVEN       `advance` starts it
+        tentative, without a slot       finite       NEEDED      `advance` gives it a slot, and asks its caller
+        tentative, with a slot          finite       REQUESTED   `on_confirm` starts it
+
+    If the next step has not come by ``returns_at``, ``expire`` returns the call to its caller.
+    """
 
     method: int
     returns_at: float = math.inf
@@ -196,7 +202,10 @@ class _Held(NamedTuple):
 
     @property
     def is_loose(self) -> bool:
-        """Whether the call may still be returned. Such a call needs a free thread to start, as well as a slot."""
+        """Whether the call may still be returned. A call that was promised a slot counts as bound from then on.
+
+        A loose call needs a free thread to start, as well as a slot.
+        """
         return self.returns_at != math.inf
 
 
@@ -260,12 +269,35 @@ def _horizon(caller: Caller) -> float:
 class SlotScheduler(Generic[C, P]):
     """Assigns the slots of one method, or of several methods that share their slots.
 
-    The owner reports every arrival and demand with an ``on_...`` method, and calls :meth:`advance` after every change.
+    The owner (``slot_keeper.py``) reports every arrival and demand with an ``on_...`` method, and calls :meth:`advance`
+    after every change.
+
+    Until a call runs, it is a claim in one of three counters. It skips the stages that it does not need::
+
+        counter     the call                                  until
+        _offered    has an open offer, of any kind            it arrives (`settle`), or `_take_back` cancels the offer
+        _held       waits here for a slot                     it gets a slot (`advance`), or leaves (`release`)
+        _starting   has a slot, but is not in the capacity    it runs (`on_started`), or leaves unconfirmed (`release`)
+
+    Each decision passes to :meth:`Capacity.spare` the claims that have priority over the call in question. A new offer
+    comes after all three counters, for example, while a call that was promised a slot only comes after ``_starting``.
+
+    A waiter, which is a caller with a demand or with open offers for one method, is in one of three states::
+
+        state         the waiter                                in `_turns`   until
+        in turn       wants more offers than it has             yes           it has enough offers
+        supplied      has all the offers that it wants          no            it wants more, or loses or uses an offer
+        passed over   has let an offer expire                   no            its next demand or call arrives
+
+    A waiter is forgotten when it neither wants nor has an offer, or when it stops repeating its demand.
     """
 
     def __init__(self) -> None:
         self.held: OrderedDict[C, _Held] = OrderedDict()
-        """The calls that wait here, the oldest first."""
+        """The calls that wait here, the oldest first.
+
+        Their claims are in ``_held``, except that a tentative call with a slot has its claim in ``_starting``.
+        """
         self._waiters: dict[tuple[P, int], _Waiter[P]] = {}
         """By caller and method."""
         self._turns: OrderedDict[_Waiter[P], None] = OrderedDict()
@@ -275,14 +307,12 @@ class SlotScheduler(Generic[C, P]):
 
         The values are always 0. :meth:`advance` uses them as the start of its count of new offers for each waiter.
         """
-        # The claims on slots: calls that do not run yet, but for which room is kept. All three count by method. A call
-        # moves from `_offered` to `_held` when it arrives and has to wait, and to `_starting` when it gets its slot.
-        # It leaves `_starting` in `on_started`, from when the capacity counts it as running.
+        # The claims, counted by method; see the table above.
         self._offered = Counter[int]()
         self._held = Counter[int]()
         self._starting = Counter[int]()
         self._promised = (self._offered, self._held, self._starting)
-        """All claims together, including every kind of offer, and not only the offers that promise a slot."""
+        """All three counters. They include every kind of offer, and not only the offers that promise a slot."""
         self.durations: defaultdict[int, Durations] = defaultdict(Durations)
         """The durations of the calls that had a result, by method."""
         self._ended_at = -math.inf
@@ -296,7 +326,9 @@ class SlotScheduler(Generic[C, P]):
         self._overtaken_by: int | None = None
         """The method of a bound call that has overtaken the waiting callers; None once they have had their turn.
 
-        :meth:`on_overtaken` sets this, ``_make_offer`` acts on it when a call has ended, and ``_reserve`` clears it.
+        1. A bound call has to wait here, and :meth:`on_overtaken` sets this.
+        2. Some call ends. ``_make_offer`` then promises a slot to one waiter, even if no slot is free.
+        3. ``_reserve`` records that promise, or any other promise of a slot, and clears this.
         """
 
     @property
@@ -425,9 +457,9 @@ class SlotScheduler(Generic[C, P]):
 
         Args:
             method: the method of the bound call.
-            capacity: None if this scheduler holds the call. Otherwise the capacity of these slots. For example, a bound
-                call of the method g queues for a thread, while callers wait here for the method f, which needs a thread
-                too. The call of g only overtakes these callers if the ``concurrency`` of f would allow another offer.
+            capacity: None if this scheduler holds the call, which then always overtakes. If the call waits elsewhere,
+                such as in the queue for threads, this is the capacity of this scheduler's slots. Such a call only
+                overtakes if ``concurrency`` would allow another offer, because otherwise the callers must wait anyway.
         """
         if self._turns and (capacity is None or capacity.allowed > sum(map(Counter.total, self._promised))):
             self._overtaken_by = method
@@ -580,8 +612,8 @@ class SlotScheduler(Generic[C, P]):
             # `results` and `arrivals` are only filled for a caller with large results or large requests.
             if (caller.results or caller.arrivals) and self._is_link_busy(waiter, capacity, now):
                 continue
-            # Promise a slot if possible; else offer to prefetch; else make an early offer. ``spare`` is negative by the
-            # number of calls that were already taken in advance.
+            # Promise a slot if possible; else offer to prefetch; else make an early offer. The claims beyond the free
+            # slots make `spare` negative, so adding `spare` to a limit gives what is left of that limit.
             spare = capacity.spare(method, *self._promised)
             promises_slot = spare > 0 or (has_ended and self._was_overtaken(method, capacity))
             has_room = promises_slot or spare + self._prefetch_limit(caller, method, capacity, now) > 0
