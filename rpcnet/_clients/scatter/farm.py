@@ -104,8 +104,8 @@ class Farm:
     supply: Supply | None = attrs.field(factory=Supply)
     """The sum over all stages; None while the window waits for the first connections.
 
-    The window sets None when a method is scattered. ``Stage.poll`` replaces it when the first worker has answered, or
-    after ``_TIME_TO_CONNECT``.
+    If a method is scattered and the window follows the farm, the window sets None. ``Stage.poll`` replaces it when the
+    first worker has answered, or after ``_TIME_TO_CONNECT``.
 
     ``sending_for`` is summed too. But it only matters with a timeout, which means a scattered method and one stage.
     """
@@ -189,11 +189,10 @@ class Stage:
     """The seconds until the next poll."""
     age: float = 0.0
     """The seconds since the first poll, as the sum of the intervals."""
-    stands_at: tuple[int, float] = (0, STALL)
-    """For noticing a stall: ``farm.taken`` at the last poll that has seen no stall, and the ``age`` at which to log.
-
-    That age is at least ``STALL`` seconds after that poll.
-    """
+    taken_before_stall: int = 0
+    """``farm.taken`` at the last poll that has seen no stall."""
+    report_at_age: float = STALL
+    """The ``age`` at which to log a stall. Each poll that sees no stall keeps this at least ``STALL`` seconds ahead."""
     is_busy: bool = False
     """Whether its calls occupy all slots, or wait for a slot."""
 
@@ -296,9 +295,11 @@ class Stage:
         # `path.passes` says whether the connection has had such an answer, and no late answer since.
         unproved = [session for session in idle if not session.path.passes(latest_start)]
         for session in unproved[:_MAX_PROBES]:
-            # Probe during uploads, to get the proof. Also probe before large uploads begin, if the usual delay is still
-            # unknown (infinite), because later probes are compared with it.
-            if uploading_since or (self.farm.request_bytes > _SHORT_BYTES and session.path.usual.seconds == math.inf):
+            if uploading_since:  # Uploads are in progress, so a quick answer can be the proof.
+                connected[session].probe()
+            elif self.farm.request_bytes > _SHORT_BYTES and session.path.usual.seconds == math.inf:
+                # Large uploads are about to begin, and the usual delay is still unknown. Measure that delay now,
+                # because later probes are compared with it.
                 connected[session].probe()
         # The idle connections are clear if there are any, all have their proof, and none has recently had a late probe.
         is_clear = idle and not unproved and all(session.path.late_at < now - _SUSPECTED_FOR for session in idle)
@@ -316,9 +317,11 @@ class Stage:
         # While no worker is connected, `farm.supply` is left alone, so that the window waits for the first connections.
         # After `_TIME_TO_CONNECT`, the stage reports its previous supply instead, which at first is empty.
         if supply is not None or self.age >= _TIME_TO_CONNECT:
-            before = self.supply
-            self.supply = supply or before
-            if self.supply.slots or before.slots or farm.supply is None:  # a method without slots only reports once
+            previous = self.supply
+            self.supply = supply or previous
+            # A method without slots adds nothing to the sum, so it only reports once, to end the window's wait.
+            has_or_had_slots = self.supply.slots or previous.slots
+            if has_or_had_slots or farm.supply is None:
                 supplies = [stage.supply for stage in list(farm.stages.values())]
                 farm.supply = Supply(*map(sum, zip(*supplies, strict=True)))  # adds them field by field
                 on_change()
@@ -330,13 +333,16 @@ class Stage:
     def _report_stall(self) -> None:
         """Log why the ``scatter`` takes no items, if it has taken none for a while although slots are free."""
         farm = self.farm
-        taken, report_at = self.stands_at
-        self.is_busy = 0 < self.supply.slots <= self.supply.in_flight or self.caller.has_backlog(self.target)
-        if farm.taken != taken or not self.supply.slots or any(stage.is_busy for stage in list(farm.stages.values())):
-            self.stands_at = farm.taken, max(report_at, self.age + STALL)  # no stall, so postpone the report
-        elif self.age >= report_at and (reason := farm.held_by) is not None and farm.unread:
+        are_slots_full = 0 < self.supply.slots <= self.supply.in_flight
+        self.is_busy = are_slots_full or self.caller.has_backlog(self.target)
+        has_taken_items = farm.taken != self.taken_before_stall
+        if has_taken_items or not self.supply.slots or any(stage.is_busy for stage in list(farm.stages.values())):
+            # There is no stall, so postpone the report.
+            self.taken_before_stall = farm.taken
+            self.report_at_age = max(self.report_at_age, self.age + STALL)
+        elif self.age >= self.report_at_age and (reason := farm.held_by) is not None and farm.unread:
             repeat_after = report_stall(farm.unread, self.target.full_name, Explanation(reason))
-            self.stands_at = taken, self.age + repeat_after
+            self.report_at_age = self.age + repeat_after
 
 
 current_farm: ContextVar[Farm | None] = ContextVar("rpcnet farm", default=None)

@@ -87,7 +87,7 @@ class ManyCalls(ABC):
         task          waits in     for                                  woken by
         reader        `_readable`  its next result                      `_on_result`
                                    the end of the `scatter`             `_end`
-        calling task  `_capacity`  room in the window                   `take`, `_on_result`, `_on_slots`
+        calling task  `_capacity`  room in the window                   `take`, `_on_result`, `_on_supply_change`
                                    after the last item: no `_pending`   `_MethodCalls._on_end`
 
     The end, ``_is_over``, comes when :meth:`run` ends. If the window has failed, ``_stop_if_failed`` declares the end
@@ -112,7 +112,7 @@ class ManyCalls(ABC):
         """Where the reader waits for a result."""
         self._capacity = ParkingLot()
         """Where the calling task waits for room in the window."""
-        self._is_parked = False
+        self._is_calling_task_parked = False
         """Whether the calling task waits in ``_capacity``."""
         self._nursery: trio.Nursery | None = None
         self._context: Context | None = None
@@ -147,8 +147,8 @@ class ManyCalls(ABC):
         slot = self.window.take()
         if slot is None:
             self._stop_if_failed()  # `take` also decodes the result, and an error in that may have ended the `scatter`.
-        elif self._is_parked:
-            self._wake_task()
+        elif self._is_calling_task_parked:
+            self._wake_calling_task()
         return slot
 
     # --- the calling task
@@ -161,7 +161,7 @@ class ManyCalls(ABC):
                 keeps no reference to a plain generator. The thread that runs the generator then has the last reference,
                 unless the application keeps one too, and so the generator is closed in that thread.
         """
-        self.window.farm.on_change = self._on_slots
+        self.window.farm.on_change = self._on_supply_change
         self._context = copy_context()
         self._context.run(self._watch_farm)
         try:
@@ -276,24 +276,24 @@ class ManyCalls(ABC):
 
     async def _wait_for_capacity(self) -> None:
         """Wait until there may be room, or all calls have ended."""
-        self._is_parked = True
+        self._is_calling_task_parked = True
         await self._capacity.park()
 
-    def _wake_task(self) -> None:
-        self._is_parked = False
+    def _wake_calling_task(self) -> None:
+        self._is_calling_task_parked = False
         self._capacity.unpark_all()
 
-    def _on_slots(self) -> None:
+    def _on_supply_change(self) -> None:
         """Wake the calling task, because the capacity of the workers may have changed."""
         if get_ident() == self.thread:  # if a function uses a blocking client, that client's thread calls this too
-            self._wake_task()
+            self._wake_calling_task()
 
     def _on_result(self) -> None:
         """Wake the reader if its next result is there, and the calling task if the window has room."""
         if self.window.is_ready:
             self._readable.unpark_all()
-        if self._is_parked and self.window.room > 0:
-            self._wake_task()
+        if self._is_calling_task_parked and self.window.room > 0:
+            self._wake_calling_task()
 
     async def _call(self, slot: Slot, call: Callable[[], Awaitable[object]]) -> None:
         """Run a call that has a task of its own, and store its outcome."""
@@ -416,8 +416,9 @@ class _MethodCalls(ManyCalls):
                 self._on_result()
         elif self.window.finish(slot, value):
             self._on_result()
-        if self._is_parked and not self._pending:  # after the last item, the calling task waits for exactly this
-            self._wake_task()
+        # After the last item, the calling task waits until no call is pending.
+        if self._is_calling_task_parked and not self._pending:
+            self._wake_calling_task()
 
 
 class _FunctionCalls(ManyCalls):
@@ -471,7 +472,7 @@ class ScatterResults(AsyncIterator[_R], LatestResult[_T], Generic[_T, _R]):
         self._window = calls.window
         self._left = CHUNK
         """How many more results may be returned before the next checkpoint."""
-        self._is_read = False
+        self._is_reader_waiting = False
         """Whether a task is waiting for the next result."""
 
     def __repr__(self) -> str:
@@ -485,18 +486,18 @@ class ScatterResults(AsyncIterator[_R], LatestResult[_T], Generic[_T, _R]):
             RpcNetError: a call has failed, and errors are not returned as results. No results follow.
         """
         check_run(self._calls.thread)
-        if self._is_read:
+        if self._is_reader_waiting:
             raise trio.BusyResourceError("another task reads these results")
         # Take a result that is ready without a checkpoint, unless one is due. Otherwise wait, which is a checkpoint.
         slot = self._calls.take() if self._left else None
         if slot is not None:
             self._left -= 1
         else:
-            self._is_read = True
+            self._is_reader_waiting = True
             try:
                 await self._calls.wait()
             finally:
-                self._is_read = False
+                self._is_reader_waiting = False
             self._left = CHUNK
             slot = self._calls.take()
             if slot is None:  # The `scatter` is over, either with an error or because all results have been read.

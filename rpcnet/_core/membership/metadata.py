@@ -276,10 +276,8 @@ class MetadataStore:
             # A first attempt waits for a random time, so that the members do not all ask the owner at once. With many
             # bodies, the first attempt goes to any member instead, and need not wait.
             ready = [(digest, want) for digest, want in ready if not self._spread(want, now, len(peers))]
-        return [
-            self._ask(node_id, digests, now)
-            for node_id, digests in self._choose(ready, now, peers, is_many=is_many).items()
-        ]
+        chosen = self._choose(ready, now, peers, is_many=is_many)
+        return [self._ask(node_id, digests, now) for node_id, digests in chosen.items()]
 
     def answered(self, fetch: Fetch, bodies: Mapping[bytes, Body], now: float) -> list[str]:
         """Process an answer; bodies that the node does not have are left out of ``bodies``.
@@ -292,23 +290,23 @@ class MetadataStore:
 
     def _take(self, fetch: Fetch, bodies: Mapping[bytes, Body], now: float) -> list[str]:
         """End a request: keep the received bodies, postpone the others, and return the owners of the received ones."""
-        asked = self._asked.get(fetch.node_id)
+        in_progress = self._asked.get(fetch.node_id)
         # The answer may be late: the request has timed out, and the node may have been sent another one since. The
         # bodies of a late answer are still used, but the missing ones were already postponed at the timeout.
-        in_time = asked is not None and asked[0] is fetch
+        in_time = in_progress is not None and in_progress[0] is fetch
         if in_time:
             del self._asked[fetch.node_id]
         self._is_timer_known = False
-        known: list[str] = []
+        owners: list[str] = []
         for digest in fetch.digests:
             want = self._wants.get(digest)
             body = bodies.get(digest)
             if want is not None and body is not None:
                 self._keep(digest, body)
-                known += self._owners[digest]
+                owners += self._owners[digest]
             elif want is not None and in_time:
                 self._postpone(want, now)
-        return known
+        return owners
 
     def failed(self, fetch: Fetch, now: float) -> None:
         """Record that a node did not answer.
@@ -340,10 +338,10 @@ class MetadataStore:
         any_member = self._rng.choice(responsive) if responsive else None
         alive = frozenset(peers)
         chosen: dict[str, list[bytes]] = {}
-        room = self._max_bytes - self._held_bytes - sum(size_of(digest) for digest in self._asked_digests())
+        free_bytes = self._max_bytes - self._held_bytes - sum(size_of(digest) for digest in self._asked_digests())
         for digest, want in ready:
             node_id = self._choose_owner(digest, want, alive, is_many=is_many) or any_member
-            if size_of(digest) > room:
+            if size_of(digest) > free_bytes:
                 # The store is full.
                 want.at = now + _LONGEST_PAUSE
             elif node_id is None or not self._has_room(chosen, node_id, digest):
@@ -351,7 +349,7 @@ class MetadataStore:
                 want.at = now + _SOON if peers else now + _FIRST_PAUSE
             else:
                 chosen.setdefault(node_id, []).append(digest)
-                room -= size_of(digest)
+                free_bytes -= size_of(digest)
         return chosen
 
     def _choose_owner(self, digest: bytes, want: _Wanted, alive: Container[str], *, is_many: bool) -> str | None:

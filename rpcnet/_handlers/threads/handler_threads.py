@@ -129,7 +129,7 @@ class HandlerThreads:
         """
         self._ended: deque[Job] = deque()
         """The jobs whose outcome the event loop has yet to deliver."""
-        self._is_reported = False
+        self._is_delivery_scheduled = False
         """Whether a thread has scheduled ``_deliver``, and the event loop has not begun to run it."""
         self._short: list[Job] = []
         """All short jobs since the last ``wait_briefly``, including those that have ended."""
@@ -225,9 +225,9 @@ class HandlerThreads:
                 if not self._awaited and self._done is not None:
                     self._done.release()
                 return  # `wait_briefly` delivers it
-            is_reported = self._is_reported
-            self._is_reported = True
-        if not is_reported:
+            was_scheduled = self._is_delivery_scheduled
+            self._is_delivery_scheduled = True
+        if not was_scheduled:
             with suppress(trio.RunFinishedError):  # the thread was abandoned
                 job.run_soon(self._deliver)
 
@@ -247,7 +247,7 @@ class HandlerThreads:
         """Deliver the ended jobs, in the event loop, which a thread has woken for that."""
         # Clear the flag first. In the other order, a job that ends between the two statements would find the flag set,
         # would not wake the loop, and would stay in `_ended`.
-        self._is_reported = False
+        self._is_delivery_scheduled = False
         self._finish_ended()
 
     def _finish_ended(self) -> None:
