@@ -16,6 +16,13 @@ The rules of this file:
   object with a ``__del__`` stays too, because its finalizer would run twice.
 * A *bulky* value has so many elements that copying all of them would block the event loop. In the event loop, only its
   outer parts are copied, by :class:`OuterCopy`.
+
+Start reading at the two entry points at the end. Each begins with a :class:`_DeepCopy`, which an exception may stop::
+
+    entry point          stopped by     what happens then
+    copy_of_arguments    Bulky          an `OuterCopy` is made instead
+    copy_of_result       Bulky          the caller gets the exception; it is never raised with `may_block`
+    copy_of_result       _LongBuffer    a second `_DeepCopy` skips the buffers to which only the result refers
 """
 
 from __future__ import annotations
@@ -96,9 +103,9 @@ class OuterCopy:
         self._left -= len(value)
         clone = value.copy()
         is_mapping = isinstance(clone, dict)
-        # The keys of a dict count as immutable, so only its values are copied.
-        is_short = kind is not set and len(clone) <= _FEW_ELEMENTS  # The elements of a set are immutable.
-        if is_short and not are_immutable(clone.values() if is_mapping else clone):
+        # The elements of a set and the keys of a dict count as immutable, so they are never copied.
+        may_copy_elements = kind is not set and len(clone) <= _FEW_ELEMENTS
+        if may_copy_elements and not are_immutable(clone.values() if is_mapping else clone):
             for key, inner in list(clone.items() if is_mapping else enumerate(clone)):
                 clone[key] = self.of(inner, depth - 1)
         return clone
@@ -169,7 +176,7 @@ class _DeepCopy:
         self._copy_buffer = own_copy
         try:
             sent = custom.encode(value)
-            clone = custom.decode(self.of(sent))
+            clone = custom.decode(self.of(sent))  # `sent` is copied, because it may share parts with the original.
             # rpcnet's own conversions, which have a `library_name`, are known to be faithful. A conversion of the
             # application is checked: the clone must encode to the same data as the original.
             if type(clone) is type(value) and (custom.library_name or difference(custom.encode(clone), sent) is None):
@@ -191,8 +198,8 @@ class _DeepCopy:
             kind = type(value)
             # A named tuple, or a tuple without a constructor or attributes of its own, can be rebuilt from its
             # elements. Any other subclass of tuple may have data that such a copy would lose, so it stays as it is.
-            is_known = is_model(kind) or (kind.__new__ is tuple.__new__ and not getattr(value, "__dict__", None))
-            return tuple.__new__(kind, self._each(value)) if is_known and not are_immutable(value) else value
+            can_rebuild = is_model(kind) or (kind.__new__ is tuple.__new__ and not getattr(value, "__dict__", None))
+            return tuple.__new__(kind, self._each(value)) if can_rebuild and not are_immutable(value) else value
         clone = copy.copy(value) if isinstance(value, (list, dict, set, deque)) else dict(value)
         if isinstance(clone, dict):
             if not are_immutable(clone.values()):

@@ -126,11 +126,25 @@ class _Supplement(NamedTuple):
 class FunctionPickler(TaskPickler):
     """Pickles a function immediately, and its supplements on demand. It keeps all their objects alive.
 
+    Three attributes record from where a task gets a definition. An ``ItemPickler`` consults them in this order::
+
+        attribute      the task gets the definition from   a definition enters it when
+        included       the pickles that every task loads   the function or `include` pickles it
+        supplemented   the supplement of its item          `add` finds a mutable global, or an item would repeat it
+        independent    the pickle of that one class        `add` finds no mutable global
+
+    A class that moves to ``supplemented`` later also stays in ``independent``, because earlier items use that pickle.
+    A definition in none of the three goes into the item's own pickle, unless it :meth:`comes_with` the supplement.
+
+    The pickler's *state* is its memo and ``included``. Between calls, the state is that at the end of the pickles that
+    every task loads. A supplement changes the state only while it is being pickled; see :meth:`_checkpoint`.
+
     Args:
         function: any callable.
         contents: where the pickler records which classes and globals of the script it has pickled.
         in_files: whether the workers can open files of the script.
-        identity: with ``keep_globals``, what tells the function from equal functions. Otherwise None.
+        identity: None means that ``keep_globals`` is off, and ``result.digest`` then stays None. Otherwise the bytes,
+            possibly empty, that tell the function from equal functions; see :class:`RememberedFunctions`.
     """
 
     def __init__(self, function: object, contents: Contents, *, in_files: bool, identity: bytes | None = None) -> None:
@@ -183,13 +197,13 @@ class FunctionPickler(TaskPickler):
             return
         self._room -= 1
         restore = self._checkpoint()
-        variables = {key: dict(namespace) for key, namespace in self.globals.items()}
+        earlier_globals = {key: dict(namespace) for key, namespace in self.globals.items()}
         try:
             self._append(self.pickled(definition))
         except BaseException:
             # The pickle is not added, so later pickles must not refer to anything in it.
             restore()
-            self.globals = variables
+            self.globals = earlier_globals
             raise
 
     def add(self, cls: type) -> None:
@@ -197,8 +211,9 @@ class FunctionPickler(TaskPickler):
 
         If the function has too many pickles already, do nothing.
 
-        Two independent pickles may contain the same definition, as an exception to the rule of one copy. All subclasses
-        of one base class contain that base, and supplements for all their combinations would be too many.
+        Two independent pickles may contain the same definition, as an exception to the rule of one copy. For example,
+        the pickle of each subclass contains the common base class. Without the exception, those subclasses would need
+        supplements for all their combinations, which would be too many.
         """
         if not self._room:
             return
@@ -265,20 +280,20 @@ class FunctionPickler(TaskPickler):
         Usually, a supplement directly continues the function. But several classes may read one large global. If an
         earlier supplement has that global, the new supplement continues the earlier one, instead of repeating the data.
         """
-        pickled, alone = self._pickle_supplement(wanted)
+        direct_pickle, direct = self._pickle_supplement(wanted)
         # A supplement of similar size probably has the same large global. A much larger supplement would make the task
         # load data that it does not need.
         similar = [
             earlier
             for earlier in self._supplements.values()
-            if earlier.resume and 0.5 < earlier.size / alone.size < 1.5
+            if earlier.resume and 0.5 < earlier.size / direct.size < 1.5
         ]
         if similar:
-            closest = min(similar, key=lambda earlier: abs(earlier.size - alone.size))
-            rest, continued = self._pickle_supplement(wanted, after=closest)
-            if continued.size < alone.size / 2:  # The guess was right: most of the data is in the earlier supplement.
-                return rest, continued
-        return pickled, alone
+            closest = min(similar, key=lambda earlier: abs(earlier.size - direct.size))
+            continued_pickle, continued = self._pickle_supplement(wanted, after=closest)
+            if continued.size < direct.size / 2:  # The guess was right: most of the data is in the earlier supplement.
+                return continued_pickle, continued
+        return direct_pickle, direct
 
     def _pickle_supplement(
         self, wanted: frozenset[object], after: _Supplement | None = None
@@ -342,7 +357,7 @@ class FunctionPickler(TaskPickler):
 
     # --- The methods that `TaskPickler` calls while it pickles, and that this class overrides
     #
-    # All three picklers of this file override these three methods:
+    # `_forget_values` runs after each pickle. The other methods are overridden by all three picklers of this file:
     #
     # * `_shares` returns whether another pickle of the same task may use a namespace too.
     # * `_choose_globals` returns the globals to pickle with a function, out of the `variables` that the function uses.
@@ -390,14 +405,25 @@ def _content(cell: CellType) -> object:
 
 
 class ItemPickler(TaskPickler):
-    """Pickles the arguments for a function that has a pickle of its own."""
+    """Pickles the arguments for a function that has a pickle of its own.
+
+    :meth:`item` takes three steps:
+
+    1. It pickles the arguments. Meanwhile pickle calls :meth:`_reduce_definition` for each function and class. Each
+       definition that is not in the function's own pickles is recorded in ``_supplemented``, ``_independent`` or
+       ``_own``, according to the pickle that will bring it. At the end, :meth:`dump` sets ``_shares_objects``.
+    2. It asks the ``FunctionPickler`` for one supplement with everything in ``_supplemented``.
+    3. It looks for anything that the task would get twice. A repeated definition moves into the supplements, and the
+       item starts again at step 1. A repeated mutable object makes it pickle the task as a whole.
+    """
 
     def __init__(self, function: FunctionPickler) -> None:
         super().__init__(function.contents, in_files=function.in_files)
         self.function = function
         self._is_kept = function.result.digest is not None
         """Whether the executor has ``keep_globals``."""
-        # The remaining attributes describe the current item.
+        # The remaining attributes describe only the current item. The attributes of `function` with similar names
+        # cover all items.
         self._supplemented: list[object] = []
         """The definitions that need a supplement."""
         self._independent: list[type] = []
@@ -410,7 +436,7 @@ class ItemPickler(TaskPickler):
         """Whether the item may contain a second copy of an object of the function."""
 
     def item(self, args: object) -> Item:
-        """Pickle arguments so that they stay the same if the values change."""
+        """Pickle the arguments of one task. Later changes to the arguments do not affect the result."""
         self._supplemented.clear()
         self._independent.clear()
         self._own.clear()
@@ -436,11 +462,12 @@ class ItemPickler(TaskPickler):
 
     def _repeated_definitions(self, supplement: _Supplement | None) -> list[object]:
         """Return the item's definitions that its task would get twice, and the classes that bring such a copy."""
-        present = supplement.definitions if supplement else set()
-        repeated = [definition for address, definition in self._own.items() if address in present]
+        in_supplement = supplement.definitions if supplement else set()
+        repeated = [definition for address, definition in self._own.items() if address in in_supplement]
         for cls in self._independent:
             in_its_pickle = self.function.independent[id(cls)]
-            if not in_its_pickle.isdisjoint(present) or not in_its_pickle.isdisjoint(self._own):
+            # The pickle of the class must overlap with neither the supplement nor the item's own pickle.
+            if not in_its_pickle.isdisjoint(in_supplement) or not in_its_pickle.isdisjoint(self._own):
                 repeated.append(cls)
         return repeated
 
@@ -467,7 +494,10 @@ class ItemPickler(TaskPickler):
             return super()._reduce_definition(value)
 
     def _leave_to_function(self, value: Any) -> bool:
-        """Try to leave a definition to the function's pickles, and return whether they will provide it."""
+        """Arrange, if possible, that the function's pickles provide a definition. Return whether they will.
+
+        This may add a pickle to the function, and may record the definition in ``_supplemented`` or ``_independent``.
+        """
         function = self.function
         address = id(value)
         if self._is_kept:
