@@ -65,6 +65,17 @@ class _Create(enum.Enum):
 class PydanticReader:
     """Reads the JSON data for one annotation.
 
+    :meth:`read` first checks the hashes and the aliases. What pydantic then gets depends on the data, and on whether
+    any validator sees raw input. The last column says which members of unions the reader turns into objects first::
+
+        case                                            pydantic validates             _Create
+        the data has no named member                    the data as it is              -
+        named members; no validator sees raw input      one form                       NAMED
+        named members; a validator sees raw input       two forms, if they differ      NONE and MISTAKEN
+        one of the above exceeded the limit on work     one form, in a second attempt  BY_LITERALS
+
+    There is no second attempt if a validator sees the raw input of a union.
+
     Args:
         annotation: the annotation without its metadata.
         adapter: pydantic's ``TypeAdapter`` for the annotation.
@@ -91,8 +102,9 @@ class PydanticReader:
         self._names = {tag for members in self._members.values() for tag in members}
         """The names of the members of all those unions."""
         self._layout = functools.cache(lambda described: layout_of(described, Style.FASTAPI))
-        unchecked_parts = [] if is_converted else all_parts
-        classes = (part for part in unchecked_parts if part.form is Form.CLASS and not is_root_model(part.type))
+        # The aliases and hashes of converted data need no check, so `_aliases` and `_key_validators` stay empty.
+        parts_to_check = [] if is_converted else all_parts
+        classes = (part for part in parts_to_check if part.form is Form.CLASS and not is_root_model(part.type))
         self._aliases = {pair for part in classes for pair in _aliases_in(self._layout(part))}
         """The ``(name, alias)`` of the fields in all classes of the annotation."""
         self._validator_for = functools.cache(lambda member: make_validator(adapter_of(member)))
@@ -100,7 +112,7 @@ class PydanticReader:
         # The reader may call pydantic many times for one value. If the work is limited, these calls share one limit.
         shares_limit = self._validator.is_limited and not is_converted
         self._validate = with_shared_limit(self._validate_data) if shares_limit else self._validate_data
-        self._seen_as_input = {part["type"] for part in CoreSchema(adapter.core_schema).seen_as_input()}
+        self._schemas_seen_raw = {part["type"] for part in CoreSchema(adapter.core_schema).seen_as_input()}
         """The kinds of pydantic's schemas, such as ``"union"``, whose raw input a validator can see; empty if no
         validator sees any raw input."""
         # Each validator below is for `list[OnErrorOmit[Key]]`, where `Key` is the type of the keys or elements. It
@@ -108,7 +120,7 @@ class PydanticReader:
         omit = pydantic().OnErrorOmit
         self._key_validators = [
             (part.form, make_validator(adapter_of(types.GenericAlias(list, omit[part.arguments[0]]))))
-            for part in unchecked_parts
+            for part in parts_to_check
             if _keys_may_collide(part)
         ]
         """For each set or dict with keys that could collide: its form, and a validator that converts a list of keys."""
@@ -143,20 +155,20 @@ class PydanticReader:
         except Mismatch as mismatch:
             # `TOO_DEEP` is the message of the limit on work. There is no second attempt if a validator sees the raw
             # input of a union, because finished objects could make it skip its check.
-            if TOO_DEEP not in mismatch.problem or self._seen_as_input & _UNIONS:
+            if TOO_DEEP not in mismatch.problem or self._schemas_seen_raw & _UNIONS:
                 raise
-        return self._validator(self._with_members(data, self._described, _Create.BY_LITERALS))
+        return self._validator(self._replace_members(data, self._described, _Create.BY_LITERALS))
 
     def _validate_with_names(self, data: Any) -> Any:
-        """Validate data that has ``[name, value]`` in it, without hiding the raw values from validators."""
-        if not self._seen_as_input:  # No validator could tell that the named members are already objects.
-            return self._validator(self._with_members(data, self._described, _Create.NAMED))
+        """Validate data that has named members, without hiding the raw values from validators."""
+        if not self._schemas_seen_raw:  # No validator could tell that the named members are already objects.
+            return self._validator(self._replace_members(data, self._described, _Create.NAMED))
 
         # `bare` is what FastAPI would get. `exact` is the same, but has objects wherever pydantic would choose wrongly.
         # For example, if `Cat` and `Dog` have the same fields, pydantic reads the bare value of `["Dog", {...}]` as a
         # `Cat`, so `exact` has a finished `Dog`. Each form starts from its own deep copy of the data.
-        bare = self._with_members(copied(data, {}), self._described, _Create.NONE)
-        exact = self._with_members(copied(data, {}), self._described, _Create.MISTAKEN)
+        bare = self._replace_members(copied(data, {}), self._described, _Create.NONE)
+        exact = self._replace_members(copied(data, {}), self._described, _Create.MISTAKEN)
         if difference(exact, bare) is None:  # pydantic chooses every member correctly without its name.
             return self._validator(exact)
 
@@ -165,12 +177,14 @@ class PydanticReader:
         bare_result = self._validator(copied_data(bare))
         exact_result = self._validator(exact)
         # If a validator sees the raw input of a union, the two results must agree too.
-        differing = differing_paths(bare_result, exact_result) if self._seen_as_input & _UNIONS else None
-        # Values such as timestamps differ in every run. A second run with the bare form shows which paths those are.
-        if differing and not differing <= differing_paths(bare_result, self._validator(bare)):
-            raise Mismatch(
-                "validators give another result without the name of a member; give its union a discriminator"
-            )
+        differing = differing_paths(bare_result, exact_result) if self._schemas_seen_raw & _UNIONS else None
+        if differing:
+            # Values such as timestamps differ in every run. A second run with the bare form shows their paths.
+            differing_in_every_run = differing_paths(bare_result, self._validator(bare))
+            if not differing <= differing_in_every_run:
+                raise Mismatch(
+                    "validators give another result without the name of a member; give its union a discriminator"
+                )
         return exact_result
 
     def _check_hashes(self, data: Any) -> None:
@@ -216,7 +230,7 @@ class PydanticReader:
         """Return whether a value looks like ``[name, value]``, with the name of a member of any union."""
         return type(value) is list and len(value) == 2 and type(value[0]) is str and value[0] in self._names
 
-    def _with_members(self, data: Any, described: Annotation, create: _Create) -> Any:
+    def _replace_members(self, data: Any, described: Annotation, create: _Create) -> Any:
         """Return the data with each ``[name, value]`` replaced by its value. Lists and dicts are modified in place.
 
         The members of unions that ``create`` selects are replaced by their objects instead.
@@ -226,12 +240,12 @@ class PydanticReader:
         if described.form is Form.UNION:
             return self._member(data, described, create)
         if described.form is Form.CLASS and is_root_model(described.type):
-            return self._with_members(data, describe(root_of(described)), create)
+            return self._replace_members(data, describe(root_of(described)), create)
         annotation_at = self._annotations(described, type(data))
         for step, inner in list(data.items() if type(data) is dict else enumerate(data)):
             if type(inner) in (list, dict) and (annotation := annotation_at(step)) is not None:
                 try:
-                    data[step] = self._with_members(inner, describe(annotation), create)
+                    data[step] = self._replace_members(inner, describe(annotation), create)
                 except Mismatch as mismatch:
                     raise mismatch.inside(f".{step:.40}" if type(step) is str else f"[{step}]") from None
         return data
@@ -258,29 +272,32 @@ class PydanticReader:
 
     def _member(self, data: Any, union: Annotation, create: _Create) -> Any:
         """Return what replaces the list or dict that is given for a union: its bare value, or its object."""
-        # Find out which member the data is: by its name, or else by its JSON type and its Literal fields.
+        # Find out which member the data is: by its name, or else by its JSON type and its Literal fields. A member
+        # without a name only gets past this step with `BY_LITERALS`.
         member = self._members.get(union, {}).get(data[0]) if self._is_named(data) else None
         if member is not None:
             data = data[1]
         else:
-            fitting = [option for option in union.arguments if describe(option).form in _CONTAINER_FORMS[type(data)]]
-            if len(fitting) == 1:  # Only one member is this kind of container, so pydantic has no choice to make.
-                return self._with_members(data, describe(fitting[0]), create)
-            fitting = [
-                option for option in fitting if type(data) is dict and self._fits_literals(data, describe(option))
+            by_type = [option for option in union.arguments if describe(option).form in _CONTAINER_FORMS[type(data)]]
+            if len(by_type) == 1:  # Only one member is this kind of container, so pydantic has no choice to make.
+                return self._replace_members(data, describe(by_type[0]), create)
+            by_literals = [
+                option for option in by_type if type(data) is dict and self._fits_literals(data, describe(option))
             ]
-            if len(fitting) != 1:
+            if len(by_literals) != 1:
                 return data  # The member is unknown, so the choice is left to pydantic.
-            member = fitting[0]
+            member = by_literals[0]
             if create is not _Create.BY_LITERALS:  # The other modes only create members that were named.
-                return self._with_members(data, describe(member), create)
+                return self._replace_members(data, describe(member), create)
 
         # Replace the members further inside, and then decide whether this member becomes an object.
-        data = self._with_members(data, describe(member), create)
+        data = self._replace_members(data, describe(member), create)
         if describe(member).form is Form.CLASS and is_typed_dict(describe(member).type):
             return data  # The object would be a dict too, which pydantic would validate a second time.
-        if create is _Create.NONE or (create is _Create.MISTAKEN and not self._is_mistaken(data, member, union)):
+        if create is _Create.NONE:
             return data
+        if create is _Create.MISTAKEN and not self._is_mistaken(data, member, union):
+            return data  # pydantic chooses this member without help.
         if self._once and create is _Create.NAMED and self._is_evident(data, member, union):
             # pydantic would give the object to the validators of its class a second time, which `once` forbids. The
             # bare value suffices, because its `Literal` fields leave pydantic no other choice.

@@ -234,7 +234,12 @@ async def values_from_thread(
         TypeError: the function does not return an iterable.
     """
     values: _ValuesFromThread[Any] = _ValuesFromThread(encode, wanted, is_large, on_error, around or nullcontext)
-    # The nursery would wrap an error of the block in a group. So the error is kept, and raised after the nursery.
+    # The nursery would wrap an error of the caller's block in a group. So the error is kept, and raised after the
+    # nursery. If there are several errors, the first of these is raised:
+    #
+    # 1. An error of the function that the reader has not got yet, such as one from closing the generator.
+    # 2. The error of the block.
+    # 3. The cancellation of an outer scope.
     block_error: BaseException | None = None
     try:
         async with trio.open_nursery() as nursery:
@@ -245,7 +250,7 @@ async def values_from_thread(
                 block_error = error
             values.leave()
             nursery.cancel_scope.cancel("the stream was left")
-    except trio.Cancelled as cancelled:  # An outer scope was cancelled. An error of the block takes precedence.
+    except trio.Cancelled as cancelled:  # An outer scope was cancelled.
         block_error = block_error or cancelled
     except BaseException:
         del block_error  # its traceback refers to this frame
@@ -255,7 +260,7 @@ async def values_from_thread(
             raise block_error
     finally:
         del block_error  # Its traceback refers to this frame, which would be a reference cycle.
-        values.raise_error()  # The generator may have failed while it was closed. That error replaces the block's.
+        values.raise_error()  # If the function has failed, its error replaces `block_error`.
 
 
 class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
@@ -264,9 +269,27 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
     There is no lock. A deque is thread-safe, each counter is changed by only one side, and the thread uses the Trio
     events only through its portal.
 
-    Each side waits for its own event, and replaces that event before it waits. The reader waits for ``_news``, which
-    the thread has set after adding values. The thread waits for ``_request``, which the reader sets when it has no
-    value left or, with ``encode``, when the thread is no longer far ahead.
+    Each side waits for its own event, and replaces that event before it waits::
+
+        side     waits for   begins to wait when                   may continue when
+        reader   _news       the deque is empty                    the thread has added values, or has ended
+        thread   _request    with `encode`: it is more than        it is at most half of AHEAD_BYTES ahead
+                             AHEAD_BYTES ahead
+                             without: before the first value,      the deque is empty, and the reader is waiting
+                             and after the wanted values or a
+                             large value
+
+    The stream ends in one of three ways:
+
+    * The function ends or fails. :meth:`run` sets ``_is_over``. The reader still gets the values in the deque, and
+      then ``error``, if there is one.
+    * The reader leaves. :meth:`leave` drops the values and sets ``_is_over``, and :meth:`run` is cancelled. The thread
+      notices that between two values, and closes the iterator. :meth:`run` waits for the thread.
+    * The reader leaves, and the thread may be abandoned. :meth:`run` then waits only for a limited time:
+
+      1. It sets ``_is_abandoned``, so that the thread no longer waits for the reader.
+      2. It waits up to ``_NEXT_VALUE_TIMEOUT`` for ``_closing``: the thread has stopped iterating.
+      3. If that has happened, it waits up to ``CLOSE_TIMEOUT`` for ``_ended``: the thread has closed the iterator.
     """
 
     def __init__(
@@ -283,21 +306,21 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
         self._wanted = wanted
         self._is_large = is_large
         self._n_wanted = 0
-        """Without serialization: how many more values the thread may compute before it waits for a request."""
+        """Without ``encode``: how many more values the thread may compute before it waits for a request."""
         self._values: deque[Any] = deque()
-        # The difference between these two is how far the thread is ahead.
+        # With `encode`, the difference between these two is how far the thread is ahead.
         self._added_bytes = 0
         """Only the thread changes this."""
         self._taken_bytes = 0
         """Only the reader changes this."""
-        self._is_announced = False
+        self._is_wakeup_pending = False
         """Whether a wake-up of the reader is already on its way to the event loop."""
         self._is_over = False
         """Whether no more values will come: the function has ended, or the reader has left."""
-        self._is_waiting = False
+        self._is_reader_waiting = False
         """Whether the reader is waiting for a value."""
         self._is_abandoned = False
-        """Whether Trio has stopped waiting for the function, so that the thread must not wait for the reader."""
+        """Whether a thread that can be abandoned has been cancelled, so that it must not wait for the reader."""
         self._news = trio.Event()
         """Wakes the reader: there are new values, or the function has ended."""
         self._request = trio.Event()
@@ -311,19 +334,19 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
 
     async def __anext__(self) -> _T_co:
         """Return the next value. A checkpoint if it waits; cancelling it loses no value."""
-        if self._is_waiting:
+        if self._is_reader_waiting:
             raise trio.BusyResourceError("another task reads this stream")
         while not self._values:
             if self._is_over:
                 self.raise_error()
                 raise StopAsyncIteration
             self._news = trio.Event()
-            self._is_waiting = True
+            self._is_reader_waiting = True
             self._request.set()
             try:
                 await self._news.wait()
             finally:
-                self._is_waiting = False
+                self._is_reader_waiting = False
         value = self._values.popleft()
         if self._encode is not None:
             self._taken_bytes += len(value) + _OVERHEAD
@@ -438,8 +461,8 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
             must_wait = self._added_bytes - self._taken_bytes > AHEAD_BYTES
         trio.from_thread.check_cancelled()
         self._values.append(value)
-        if not self._is_announced:
-            self._is_announced = True
+        if not self._is_wakeup_pending:
+            self._is_wakeup_pending = True
             portal.run_soon(self._announce)
         if must_wait:
             portal.run(self._wait_for_request)
@@ -451,21 +474,21 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
         """Wake the reader, because there are new values."""
         # Clear the flag before the reader wakes. If the thread adds a value after the reader has emptied the deque, it
         # then finds the flag cleared, and wakes the reader again.
-        self._is_announced = False
+        self._is_wakeup_pending = False
         self._news.set()
 
     async def _wait_for_request(self) -> None:
         """Wait until the thread may continue: the reader has taken enough values, or has requested the next one."""
-        while self._is_ahead() and not self._is_abandoned:
+        while self._must_thread_wait() and not self._is_abandoned:
             self._request = trio.Event()
             await self._request.wait()
         self._n_wanted = self._wanted()
 
-    def _is_ahead(self) -> bool:
+    def _must_thread_wait(self) -> bool:
         """Return whether the thread has to wait for the reader."""
         if self._encode is None:
             # The thread may only continue when the reader has taken all values, and is waiting for the next one.
-            return bool(self._values) or not self._is_waiting
+            return bool(self._values) or not self._is_reader_waiting
         # The thread stops at AHEAD_BYTES, but only continues at half of that, so that it is not woken for every value.
         return self._added_bytes - self._taken_bytes > AHEAD_BYTES // 2
 
