@@ -18,10 +18,17 @@ The rules of this file:
   reads the generator, outside the block. A cancellation would hit that code (PEP 789). So the task is not cancelled,
   and the next read of the stream raises the error instead.
 
-If the Trio block fails on its own, the attributes of :class:`BridgedBlock` change in this order::
+If an ordinary Trio block fails on its own, :class:`BridgedBlock` goes through these steps:
 
-    an ordinary block      the Trio task ends -> `_is_interrupted`, the asyncio task is cancelled -> `__aexit__` raises
-    a generator's stream   `_is_ending` -> the Trio task ends, `_ended` is set -> a read raises, or else `__aexit__`
+1. The Trio task ends. ``_interrupt`` sets ``_is_interrupted``, and cancels the asyncio task.
+2. The cancellation reaches ``__aexit__``, where ``_explain`` replaces it with the error of the Trio block.
+
+A *generator's stream* is the only kind of block in which the event ``_ended`` exists. Its steps are:
+
+1. The Trio block cancels its body, and ``_hold_open`` sets ``_is_ending``. The block's error is not known yet.
+2. The Trio task finishes its cleanup and ends, which sets ``_ended``.
+3. A read that finds ``_is_ending`` waits for ``_ended``, sets ``_is_error_delivered``, and raises the block's error.
+4. If no read has raised the error, ``__aexit__`` raises it, unless the generator is being closed or cancelled.
 """
 
 from __future__ import annotations
@@ -101,7 +108,7 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         """Whether the Trio block has been cancelled. Its task may still be cleaning up, without an outcome yet."""
         self._ended: asyncio.Event | None = None
         """Set when the Trio block has ended. It only exists for a stream that a generator has entered."""
-        self._has_read_error = False
+        self._is_error_delivered = False
         """Whether a read has already raised the error of the Trio block."""
         self._exited: asyncio.Event | None = None
         """Set at the end of ``__aexit__``. It exists from the start of that method."""
@@ -159,12 +166,12 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
             await self._exited.wait()
 
     async def raise_if_failed(self) -> None:
-        """If the Trio block is ending, wait for that, and raise its error."""
+        """If this is a generator's stream whose Trio block is ending, wait for the end, and raise its error."""
         if not self._is_ending or self._ended is None or self._guest_task is None:
             return
         await self._ended.wait()
         if isinstance(self._guest_task.failure, Exception):
-            self._has_read_error = True
+            self._is_error_delivered = True
             raise self._guest_task.failure
 
     async def _hold_open(self, guest_task: BridgedTask[None]) -> None:
@@ -194,13 +201,16 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         2. Any other Trio block has ended on its own, and :meth:`_interrupt` has cancelled the asyncio task.
         3. The Trio block is still open, which is the usual case.
         """
-        if self._ended is None:  # This is not a generator's stream, so case 2 or 3 applies.
+        is_ordinary_block = self._ended is None
+        if is_ordinary_block:  # Case 2 or 3.
             # From now on, the end of the Trio block must not interrupt this task. `bool()` does nothing.
             guest_task.on_done = bool
         elif self._is_ending:  # Case 1: raise the error of the stream, unless a read has done so.
             await guest_task.wait()
             is_abandoned = isinstance(error, GeneratorExit | asyncio.CancelledError)
-            if not (is_abandoned or self._has_read_error) and guest_task.failure is not None:
+            if is_abandoned or self._is_error_delivered:
+                return False
+            if guest_task.failure is not None:
                 raise guest_task.failure
             return False
         if self._is_interrupted:  # Case 2.
@@ -228,9 +238,10 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         """
         task = asyncio.current_task()
         is_cancelled = isinstance(error, asyncio.CancelledError)
-        # `uncancel` takes back the cancellation of `_interrupt`, and returns how many others remain.
-        if task is not None and task is self._task and task.uncancel() and is_cancelled:
-            return False  # Other code has cancelled the task too, so the cancellation must go on.
+        if task is not None and task is self._task:
+            other_cancellations = task.uncancel()  # This takes back the cancellation of `_interrupt`.
+            if other_cancellations and is_cancelled:
+                return False  # Other code has cancelled the task too, so the cancellation must go on.
         if guest_task.failure is not None:
             raise guest_task.failure
         return is_cancelled  # The Trio block has ended without an error, so the cancellation ends at this block.

@@ -1,13 +1,21 @@
 """Converts the frames and series of pandas to typed dicts that rpcnet can send, and back.
 
-``_types/custom_types.py`` uses ``TYPES``, at the end of this file. Each typed dict has two forms. Programs send the
-exact form, a tuple under the key ``pandas`` or ``pandas_series``, whose columns and axes ``pandas_columns.py`` packs.
-JSON has a readable form with ``columns``, ``index`` and ``data``, which loses the dtypes. Decoding accepts both.
-``PandasFrame`` and ``PandasSeries`` have the keys of both forms. ``FrameRows`` and ``SeriesValues`` are JSON's alone.
+``_types/custom_types.py`` uses ``TYPES``, at the end of this file. Programs send the *exact form*. The *JSON form* is
+readable, but loses the dtypes::
 
-In the exact form, a frame is ``(attrs, index, labels of the columns, values)``. The values are a list of packed
-columns, or one ndarray of two dimensions if all columns have the same numeric dtype. A series has its name in place of
-the labels. A *free value* takes no space in a message, as a null does in Arrow; see ``free_values.py``.
+               exact form                                          JSON form
+    a frame    {"pandas": (attrs, index, column labels, values)}   {"columns": ..., "index": ..., "data": ...}
+    a series   {"pandas_series": (attrs, index, name, values)}     {"name": ..., "index": ..., "data": ...}
+
+Decoding accepts both forms, so ``PandasFrame`` and ``PandasSeries`` have the keys of both. ``FrameRows`` and
+``SeriesValues`` only have the keys of the JSON form.
+
+In the exact form, ``pandas_columns.py`` packs the axes and the columns. The values of a frame are a list of packed
+columns, or one ndarray of two dimensions if all columns have the same numeric dtype. ``attrs`` is the dict of metadata
+that pandas keeps with each frame and series.
+
+A *free value* takes no space in a message, as a null does in Arrow. Their number is limited, because a short message
+could otherwise stand for a huge frame; see ``free_values.py``.
 """
 
 import contextlib
@@ -127,10 +135,11 @@ def _encode_frame(frame: Any) -> PandasFrame:
     # A single array arrives as one block. For a frame with very many columns, losing its blocks is accepted.
     may_be_one_block = numbers is None or len(dtypes) > MAX_BLOCKS
     if may_be_one_block and len(frame) and len(dtypes) > 1 and _has_one_numeric_dtype(dtypes):
-        # Send a single array. The codec would copy a slice row by row, which makes its columns slow to use, so a slice
-        # is copied column by column here. `forc` says that the array is contiguous, in Fortran's order or in C's.
-        values = frame.to_numpy()
-        return {"pandas": (*head, labels, values if values.flags.forc else np.asfortranarray(values))}
+        values = frame.to_numpy()  # The frame is sent as this single array.
+        is_contiguous = values.flags.forc  # in Fortran's order or in C's
+        # The codec would copy any other array, such as a slice, row by row, which makes its columns slow to use. So
+        # such an array is copied here, column by column.
+        return {"pandas": (*head, labels, values if is_contiguous else np.asfortranarray(values))}
     _check_shape(*frame.shape)
     columns = column_arrays(frame)
     sent: PandasFrame = {"pandas": (*head, labels, _each_column(pack_column, columns, frame.columns))}
@@ -159,12 +168,12 @@ def _decode_frame(sent: PandasFrame) -> Any:
         _check_shape(len(index), len(values))
         # In the exact form, the field "columns" has the numbers of the blocks; see `_encode_frame`.
         frame = _frame(_each_column(unpack_values, values, labels), sent.get("columns"), index, labels)
-    elif isinstance(values, list) or not values.size or not is_numeric(values.dtype) or values.ndim != 2:
+    elif not isinstance(values, list) and values.size and is_numeric(values.dtype) and values.ndim == 2:
+        # The values are a single array. `detached` copies it if it would keep a much larger message in memory.
+        frame = pd.DataFrame(detached(values), index, labels, copy=False)
+    else:
         # This is a list with the wrong number of columns, or an array that `_encode_frame` would not have sent.
         raise ValueError("its values do not match its labels")
-    else:  # The values are a single array.
-        # `detached` copies the array if it would otherwise keep a much larger message in memory.
-        frame = pd.DataFrame(detached(values), index, labels, copy=False)
     frame.attrs = attributes
     return frame
 

@@ -88,6 +88,24 @@ fetched first. ``LOCKED``: a process has locked the file.
 class Mirror:
     """The script's side of ``mirror=``. Its methods return *problems*: error texts, which the executor raises.
 
+    Three events interrupt a sending. Each sending watches one of them::
+
+        event          interrupts                      is set by               is cleared by
+        stop_sending   `begin_round`                   the executor            the executor
+        _ending        `send_changes`, and the         `end_round`, `close`    `end_round`, when it has the turn
+                       second pass of `join`
+        _closing       the first pass of `join`        `close`, `abandon`      nothing
+
+    A host is in these collections, in the order of its life::
+
+        collection     from                                    until
+        _joining       the start of `join` (as its link)       the end of `join`
+        remotes        a successful `join`                     the host's next connection replaces it
+        _needs_fetch   a successful `join`, or a transfer      the next full fetch (`_fetch_all`) without a failure
+                       that fails while no task runs
+        _taking_part   `begin_round`, or `join` in a round     `end_round`
+        _settled       `close`, if all its files are back      the end
+
     Args:
         project: the script's project.
         retries: whether lost tasks run again.
@@ -100,7 +118,10 @@ class Mirror:
         self.remotes: Mapping[str, Remote] = {}
         """The latest connection to each host. The dict is replaced rather than changed, so any thread may read it."""
         self.sent = Receipt()
-        """The tasks that were submitted before its moment may start, or must fail with its problem."""
+        """The receipt of the latest sending.
+
+        A task that was submitted before ``sent.moment`` may start. If there is a ``sent.problem``, it fails instead.
+        """
         self.is_in_round = False
         self.on_receipt: Callable[[], object] = bool
         """Is called, from any thread, when a receipt may have changed. By default it does nothing."""
@@ -133,12 +154,12 @@ class Mirror:
         """The links of the hosts that are inside :meth:`join`, so that :meth:`abandon` can close them too."""
         self._taking_part: set[Remote] = set()
         """The hosts of this round, including lost ones."""
-        self._unasked: set[Remote] = set()
+        self._needs_fetch: set[Remote] = set()
         """The hosts that may have unfetched changes between rounds: new hosts, and hosts with a failed transfer."""
         self._settled: list[Remote] = []
         """The hosts whose files were all back when the mirror was closed."""
         self._postponed: list[str] = []
-        """The conflicts of this round, for its end to return."""
+        """The problems that describe the conflicts of this round. They are only returned at the end of the round."""
         self._has_warned_of_use = False
         """Whether :meth:`_warn_of_use` has logged its warning, which it only does once."""
 
@@ -150,6 +171,7 @@ class Mirror:
         return [remote for remote in self._connected() if remote.prefix and not remote.is_left_out]
 
     def _in_place(self) -> list[Remote]:
+        """Return the hosts that work on the script's own disk."""
         return [remote for remote in self._connected() if not remote.prefix]
 
     # --- hosts come and go
@@ -161,7 +183,7 @@ class Mirror:
         return remote.prefix.split("/")[-2] if remote is not None and remote.prefix else ""
 
     def join(self, host: str, link: Link) -> list[str]:
-        """Add a host, and return the problems. The host must get no task until then, and none after a problem."""
+        """Add a host, and return the problems. The host may only get tasks after this has returned no problems."""
         remote = Remote(host, link, self.project)
         self._joining.add(link)
         try:
@@ -212,7 +234,7 @@ class Mirror:
             )
             errand.start()
         self.remotes = {**self.remotes, remote.host: remote}
-        self._unasked.add(remote)
+        self._needs_fetch.add(remote)
         if self.is_in_round:
             self._enlist(remote)
 
@@ -225,6 +247,7 @@ class Mirror:
     def _leave_out_full(self, failures: Failures) -> None:
         """Stop using the hosts whose disks are full, and drop their failures, unless no other host would be left."""
         full = _hosts_with(failures, Cause.NO_ROOM)
+        # The test is whether a usable host remains. Otherwise the failures stay, and the caller reports them.
         if any(remote not in full and not remote.is_left_out for remote in self._connected()):
             for remote in full:
                 del failures[remote]
@@ -275,7 +298,7 @@ class Mirror:
     def begin_round(self) -> list[str]:
         """Send the script's changes. If there are problems, no round has begun."""
         with self._all_hosts() as remotes:
-            if self._unasked:
+            if self._needs_fetch:
                 problems = self._fetch_all(remotes, expects_leftovers=self._retries) + self._commit(remotes)
                 if problems:
                     return problems
@@ -288,7 +311,7 @@ class Mirror:
             self._batches_at_round = self._batches_at_sending = self._batches
             if problems := self._send_all():
                 # A host refuses to overwrite a change of its own, so the next attempt must fetch first.
-                self._unasked.update(remotes)
+                self._needs_fetch.update(remotes)
                 return problems
             for remote in remotes:
                 self._enlist(remote)
@@ -325,7 +348,7 @@ class Mirror:
 
     def _fetch_all(self, remotes: list[Remote], *, expects_leftovers: bool) -> list[str]:
         """Fetch all changes while no task runs. Return the problems, including the conflicts of the round."""
-        self._unasked.clear()  # The hosts whose fetch fails are added again below.
+        self._needs_fetch.clear()  # The hosts whose fetch fails are added again below.
         moment = self.ledger.now()
         problems = []
         if any(remote.prefix for remote in remotes):
@@ -334,7 +357,7 @@ class Mirror:
                 remote.receipt = Receipt(moment)  # without a problem, because this method returns the problems
                 problems += self._not_fetched(remote, failed, tolerated=())
                 if failed:
-                    self._unasked.add(remote)
+                    self._needs_fetch.add(remote)
                 elif remote.prefix:
                     self._reminders.remove(remote)
         # The ledger keeps the old version of a replaced file until the replacing task has ended well, and then
@@ -364,7 +387,7 @@ class Mirror:
                 parts.callback(part.close)
             # `end_round` takes the same locks again, which is possible because they are reentrant.
             problems = self.end_round() + self._commit(remotes, is_last=True)
-            self._settled = [remote for remote in self._connected() if remote not in self._unasked]
+            self._settled = [remote for remote in self._connected() if remote not in self._needs_fetch]
             return problems
 
     def abandon(self) -> None:
@@ -487,16 +510,16 @@ class Mirror:
         """
         moment = self.ledger.now()
         failed = self._collect_early(remote)
-        disputed = remote.disputed  # Each fetch assigns a new set, so this remains the result of the first fetch.
-        if disputed - remote.confirmed_disputes:
+        disputed_at_first = remote.disputed  # A second fetch assigns a new set, and does not change this set.
+        if disputed_at_first - remote.confirmed_disputes:
             # There is a new conflict, but it may not be real. For example, a task on host A has written half a file,
             # which the script has fetched. The task is then lost, and its retry on this host writes the whole file.
             # The script only learns of the loss when it asks A. So ask all other hosts, and then decide again.
             for_each([other for other in self._connected() if other is not remote], self._collect_early)
             failed = self._collect_early(remote)
         # Do not ask the other hosts again for the conflicts that have remained.
-        remote.confirmed_disputes = disputed & remote.disputed
-        if failed is not None:
+        remote.confirmed_disputes = disputed_at_first & remote.disputed
+        if failed is not None:  # None means that the host is lost or the round has ended, so no receipt is due.
             # A file that changes all the time, such as a progress file, must not make the result fail. Such files are
             # only logged, and all other failures go into the receipt. `_lines` takes the causes to leave out.
             changing = self._lines(failed, tolerated=set(Cause) - {Cause.CHANGED})

@@ -115,7 +115,18 @@ class _Worker(NamedTuple):
 
 
 class Catalog:
-    """Follows the descriptions of the exposed services."""
+    """Follows the descriptions of the exposed services.
+
+    Each worker is in one of three dicts. ``_refresh`` removes the worker from all of them when it has gone::
+
+        dict         the worker                  moves on
+        _asking      is being asked (`_ask`)     to `_described` if it answers, and otherwise to `_retry_at`
+        _retry_at    has failed to answer        to `_asking`, at the first `_refresh` after its retry is due
+        _described   has answered                never; a renewal only replaces its description
+
+    Requests need this information by service. So after each change, ``_sort_versions`` derives ``_versions``,
+    ``_running`` and ``_incomplete`` from the three dicts. A service can be both running and incomplete.
+    """
 
     def __init__(self, cluster: rpcnet.ClusterClient, exposure: Exposure, style: Style) -> None:
         self._style = style
@@ -143,9 +154,9 @@ class Catalog:
         self._versions: dict[str, list[_Version]] = {}
         """The versions of each service, in the order in which to try them."""
         self._running: set[str] = set()
-        """The services that a running worker has described. Other services in ``_versions`` have lost their workers."""
+        """The services with a worker in ``_described``. Other services in ``_versions`` have lost their workers."""
         self._incomplete: set[str] = set()
-        """The services with a worker that has not described the service yet."""
+        """The services with a worker in ``_asking`` or ``_retry_at``, which may have a version that is not known."""
         self._slots = asyncio.Semaphore(_AT_ONCE)
         """Limits how many workers are asked for their first description concurrently."""
         self._appearances = itertools.count()
@@ -179,8 +190,8 @@ class Catalog:
         if service not in self._versions:
             raise rpcnet.NoWorkers(f"no worker has described {service}")
         usable = self._methods(service, method)
-        # The method may exist although `_methods` has left out all its versions. That happens if the version to try
-        # first is from an older node, while a worker that may be a current node has not answered yet.
+        # An empty list would mean that the method does not exist. But `_methods` also returns an empty list if the
+        # first version is from an older node, and another worker, which may be a current node, has not answered yet.
         if not usable and any(method in version.methods for version in self._versions[service]):
             raise rpcnet.NoWorkers(f"only older nodes have described {service}, and they hide nothing")
         return usable
@@ -252,10 +263,13 @@ class Catalog:
         """Forget the workers that are gone. Start asking new workers, and workers whose retry is due."""
         nodes = self._registry.nodes()
         # Each request gets here. There is nothing to do unless the nodes have changed, or a retry is due.
-        if self._is_closed or (nodes is self._nodes and not self._retry_at):
+        if self._is_closed:
+            return
+        are_nodes_unchanged = nodes is self._nodes
+        if are_nodes_unchanged and not self._retry_at:
             return
         now = asyncio.get_running_loop().time()
-        if nodes is self._nodes and min(self._retry_at.values()) > now:
+        if are_nodes_unchanged and min(self._retry_at.values()) > now:
             return
         self._nodes = nodes
         workers = self.workers()
@@ -279,7 +293,8 @@ class Catalog:
         """Renew some descriptions, at most once in ``_RENEW_INTERVAL``, and wait briefly for the answers."""
         now = asyncio.get_running_loop().time()
         self._renewing = [task for task in self._renewing if not task.done()]
-        if now >= self._renewed_at + _RENEW_INTERVAL and not (self._renewing or self._is_closed):
+        is_due = now >= self._renewed_at + _RENEW_INTERVAL
+        if is_due and not self._renewing and not self._is_closed:
             self._renewed_at = now
             for worker in list(self._described)[:_AT_ONCE]:
                 self._described[worker] = self._described.pop(worker)  # Move it to the end.
@@ -289,6 +304,7 @@ class Catalog:
             await asyncio.wait(self._renewing, timeout=seconds)
 
     async def _renew(self, worker: _Worker) -> None:
+        """Fetch the description of a worker again. If that fails, the old description stays in use."""
         try:
             version = await self._describe(worker)
         except Exception as error:  # noqa: BLE001 - one worker must not stop the gateway
