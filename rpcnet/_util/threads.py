@@ -9,10 +9,16 @@ The file offers four things:
 * :func:`set_thread_runner`, :func:`set_portal_runner` and :class:`Turn` let a simulation replace real threads.
 * :func:`check_run` and the functions around it find out in which thread and event loop the current code runs.
 
+A *runner* is the function that really starts the thread. Each run of Trio has two, and both can be replaced::
+
+                    is used by          is replaced by                       is still the default if
+    thread runner   `run_in_thread`     installing any `Environment`         `uses_trio_threads()`
+    portal runner   `run_with_portal`   a simulation (`rpcnet.testing`)      `has_real_threads()`
+
+The default thread runner is ``trio.to_thread.run_sync``. The default portal runner calls :func:`run_in_thread`.
+
 The rules of this file:
 
-* Each run of Trio has two replaceable *runners*. Any ``Environment`` that is installed replaces the thread runner,
-  which :func:`run_in_thread` uses. Only a simulation also replaces the portal runner of :func:`run_with_portal`.
 * A simulated thread takes *turns* with the event loop: it only runs while the loop waits for it.
 * Anything that a program opens, such as a node, belongs to the Trio run that opened it. Using it from elsewhere would
   wake tasks in the wrong run, so such a use is rejected before it has changed anything.
@@ -44,7 +50,7 @@ ThreadRunner = Callable[..., Awaitable[Any]]
 ThreadSource = trio.CapacityLimiter | HomeThread
 """Where a function gets its thread: from Trio's pool under a limiter, or one particular thread (``home_thread.py``)."""
 _runner: trio.lowlevel.RunVar[ThreadRunner] = trio.lowlevel.RunVar("rpcnet threads", trio.to_thread.run_sync)
-"""Runs the functions of :func:`run_in_thread`. A simulation replaces it."""
+"""The thread runner, which runs the functions of :func:`run_in_thread`."""
 _modules = sys.modules
 _SIMULATED_LOOP = "rpcnet.testing._asyncio_loop"
 """The module of the simulated asyncio loop. Unless it has been imported, no such loop exists."""
@@ -84,8 +90,8 @@ async def run_in_thread(function: Callable[..., T], *args: Any, limiter: trio.Ca
 async def run_without_cycles(runner: ThreadRunner, function: Callable[..., T], *args: Any, **options: Any) -> T:
     """Run a function in a thread, without leaving a reference cycle if it raises.
 
-    The outcome bypasses Trio in a list, because Trio's frames would form a cycle with an error that passes through
-    them.
+    An error that passed through Trio's frames would form a cycle with them. So the thread neither returns nor raises
+    the function's outcome. It appends the outcome to a list, from which the waiting task takes it.
     """
     outcomes: list[Outcome[T]] = []
     is_awaited = True
@@ -96,9 +102,9 @@ async def run_without_cycles(runner: ThreadRunner, function: Callable[..., T], *
             drop()
 
     def drop() -> None:
-        # Free an outcome that nobody will take, because the wait was cancelled. The thread and the task both call this,
-        # because either may be the last to finish. If it is an error, the variables of rpcnet's frames are cleared.
-        with suppress(IndexError):
+        # If the wait was cancelled, nobody takes the outcome. Free it, and for an error also the variables of rpcnet's
+        # frames in its traceback. The thread and the task both call this, because either may be the last to finish.
+        with suppress(IndexError):  # The outcome has been taken, or does not exist yet.
             clear_own_frames(getattr(outcomes.pop(), "error", None))
 
     try:
@@ -132,9 +138,10 @@ _portal_runner: trio.lowlevel.RunVar[PortalRunner] = trio.lowlevel.RunVar("rpcne
 async def run_with_portal(function: Callable[[Portal], T], *, limiter: ThreadSource | None = None) -> T:
     """Run a plain function that exchanges values with Trio while it runs in a thread; return its result. A checkpoint.
 
-    The function gets a :class:`Portal`, and can be cancelled as with :func:`run_in_thread`. Without a limiter, it
-    starts immediately. It does not use Trio's default limiter, because it may wait for other functions that need a
-    thread, which would deadlock if all of that limiter's threads did so.
+    The function gets a :class:`Portal`, and can be cancelled as with :func:`run_in_thread`.
+
+    Without a limiter, the function starts immediately, instead of waiting for Trio's default limiter. The function may
+    wait for other functions that need a thread, so it could deadlock if such functions filled the default limiter.
     """
     if isinstance(limiter, HomeThread):
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -262,7 +269,11 @@ def check_thread(thread: int) -> None:
 
 
 def in_asyncio_task() -> bool:
-    """Whether the current code runs in an asyncio task, and not in a Trio task whose run is a guest of asyncio."""
+    """Whether the current code runs in an asyncio task.
+
+    Each library can run inside the other, and the innermost task counts. So this is false in a Trio task whose run is a
+    guest of asyncio, and true in an asyncio task that trio-asyncio or the simulated loop runs inside a Trio task.
+    """
     if "trio_asyncio" not in _modules and _SIMULATED_LOOP not in _modules and trio.lowlevel.in_trio_task():
         return False  # Only trio-asyncio and the simulated loop run asyncio tasks inside a Trio task.
     # Ask asyncio's C module first. If that finds no task, ask the function in `asyncio`. That is usually the same

@@ -119,7 +119,10 @@ def _full_name(kind: type) -> str:
 
 
 def _advice(expected: str, value: object) -> str:
-    """Suggest how to convert a buffer, or a number or an array from another library, such as NumPy."""
+    """Return a suffix for an error message, beginning with "; ", that says how to convert the value; or else "".
+
+    There is advice for buffers, protobuf messages, and the numbers and arrays of other libraries, such as NumPy.
+    """
     if expected in ("bytes", "bytearray", "memoryview"):
         return f"; pass {expected}(value)" if _is_buffer(value) else _message_advice(type(value))
     kind = type(value)
@@ -333,13 +336,13 @@ def _leaf(kind: type, name: str, wire: type, pack: Pack, read: Callable[[Any], A
     return Conversion(frozenset(), checked_pack, unpack)
 
 
-def _comparable(read: Any, value: Any) -> Any:
-    """Prepare a value that was read back for a comparison with the original ``value``.
+def _comparable(parsed: Any, original: Any) -> Any:
+    """Prepare a value that was packed and parsed again for a comparison with its original.
 
     A datetime gets the zone of the original. In the hour that a change of clocks repeats or skips, Python considers
     datetimes in different zones unequal even if they are the same instant.
     """
-    return read.replace(tzinfo=value.tzinfo, fold=value.fold) if isinstance(read, dt.datetime) else read
+    return parsed.replace(tzinfo=original.tzinfo, fold=original.fold) if isinstance(parsed, dt.datetime) else parsed
 
 
 def _time_text(value: dt.time) -> str:
@@ -430,6 +433,13 @@ _LONG = 5000
 def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -> Conversion:
     """Return the conversion of ``Any``, which accepts plain data and arrays.
 
+    One recursive function, ``check``, both packs and unpacks. It distinguishes four kinds of values:
+
+    1. A plain scalar is returned unchanged.
+    2. An instance of a builtin's subclass, such as an ``IntEnum``, becomes that builtin, and is checked again.
+    3. Any other value that is not a container, such as an array or a buffer, is converted or rejected by ``_other``.
+    4. A list, tuple or dict is checked element by element.
+
     Args:
         max_depth: how deep containers may nest.
         sizer: counts the values of the message that is being packed, and checks its size; see :func:`_large_plain`.
@@ -440,32 +450,35 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
         _other, make_or_keep_array if is_forwarded else functools.partial(make_array, None)
     )
 
-    def check(value: Any, depth: int, *, is_sent: bool) -> Any:
-        """Pack (``is_sent``) or unpack a value, in which ``depth`` more levels are allowed."""
+    def check(value: Any, levels_left: int, *, is_sent: bool) -> Any:
+        """Pack a value if ``is_sent`` is true, and otherwise unpack it."""
         kind = type(value)
         if kind in PLAIN_TYPES:
             return value
         if kind not in (list, tuple, dict):
             is_subclass = isinstance(value, _BUILTINS)
             return (
-                check(_as_builtin(value), depth, is_sent=is_sent)
+                check(_as_builtin(value), levels_left, is_sent=is_sent)
                 if is_subclass
                 else convert_other(value, is_sent=is_sent)
             )
-        if depth == 0:
+        if levels_left == 0:
             raise Mismatch(f"nests deeper than {max_depth} levels, the limit of max_depth")
 
         # The value is a container. The sender adds its elements to `tally`, the count of values in the whole message.
         if is_sent:
             sizer.tally.count += len(value)
-            # Three cases need more work, in this order. The message has too many values for the event loop, so packing
-            # must start again in a thread. Or this is that thread, which must copy the container. Or the container is
-            # so long that it may exceed the size limit. `_large_plain` tests each case again; this only saves a call.
+            # `_large_plain` has three cases, and is only called if one of them applies, which saves a call:
+            # - The message has too many values for the event loop, so packing must start again in a thread.
+            # - This code runs in that thread (`is_for_bulky`), and must copy the container.
+            # - The container is so long that it may exceed the size limit.
             if sizer.tally.count > sizer.max_count or sizer.is_for_bulky or len(value) > _LONG:
                 value = _large_plain(value, sizer)
-        # Keys must be plain scalars. `paced` lets other threads run while the keys of a long dict are checked.
+        # If any key is not a plain scalar, convert the keys. `paced` yields the keys of a long dict, and lets other
+        # threads run meanwhile.
         if kind is dict and not _PLAIN.issuperset(map(type, value if len(value) <= _LONG else paced(value))):
             value = _with_plain_keys(value)
+        # If the sender had a pydantic model, the dict may have an extra key, which lists the model's unset fields.
         if not is_sent and kind is dict and UNSET_KEY in value:
             drop_unset_key(value)
 
@@ -475,7 +488,7 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
         for step, inner in value.items() if kind is dict else enumerate(value):
             if type(inner) not in PLAIN_TYPES:
                 try:
-                    checked = check(inner, depth - 1, is_sent=is_sent)
+                    checked = check(inner, levels_left - 1, is_sent=is_sent)
                 except Mismatch as mismatch:
                     raise mismatch.inside(f"[{step!r:.40}]") from None
                 if checked is not inner:  # an array, a buffer or a subclass of a builtin

@@ -2,15 +2,18 @@
 
 In SWIM, a node *probes* a member by sending a :class:`Ping`, which the member answers with an :class:`Ack`. If no
 answer comes, the node sends a :class:`PingReq` to some other members, its *helpers*, which ping the target for it. A
-sequence number (``seq``) matches an answer to its request. ``sender`` and ``target`` are ids of nodes.
+sequence number (``seq``) matches an answer to its request. ``sender`` and ``target`` are ids of nodes. The *asker* is
+the node that has sent a ping. A node *lists* another node with the record that it has for that node in its table.
 
 The rules of this file:
 
-* A datagram has at most one head, which asks or answers something. Updates about members, refreshes and strings of user
-  data are piggybacked on it.
-* An *update* is news about one node and starts rounds of gossip. A *refresh* reports that a node is still alive, and
-  its condition. It is short, is only piggybacked on probes and answers, and starts nothing.
-* Both carry their age: the seconds that they spent in nodes since they were first published.
+* A datagram has at most one *head*: a message that asks or answers something, such as a ping. Updates, refreshes and
+  strings of user data are piggybacked on the datagram.
+* An *update* is news about one node, and starts rounds of gossip.
+* A *refresh* reports that a node is still alive. It also has the node's *condition*: the stalls of its event loop, its
+  network coordinates, and whether a partition has halted it. A refresh is short, is only piggybacked on probes and
+  answers, and starts no round of gossip.
+* Updates and refreshes carry their age: the seconds that they spent in nodes since they were first published.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from rpcnet.events import NodeState
 from .members import MemberRecord
 
 FIRST_RELAY_SEQ = 0x8000_0000
-"""Sequence numbers from here on belong to pings that a helper sends for others, lower ones to a node's own probes."""
+"""The numbers from here to below ``FIRST_CHECK_SEQ`` are for a helper's pings. Lower numbers are for own probes."""
 
 FIRST_CHECK_SEQ = 0xC000_0000
 """Sequence numbers from here on belong to pings that verify a possibly outdated record (``unverified_records.py``)."""
@@ -123,7 +126,7 @@ class Ack:
     you: Status | None = None
     """The asker's status as the answering node lists it, if that is not simply alive."""
     is_sender_unknown: bool = False
-    """Whether the asker is unknown to the answering node."""
+    """Whether the asker is unknown to the answering node. This is about the sender of the ping, not of this answer."""
     asked: str | None = None
     """The id that the ping was meant for, if a different node now has that port and has answered."""
     stall: float = 0.0
