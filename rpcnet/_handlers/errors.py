@@ -65,10 +65,14 @@ def is_or_has(error: BaseException, kinds: type[BaseException] | tuple[type[Base
 
 
 def leading_error(error: BaseException) -> BaseException:
-    """Return the first error of a group if it is the only one, or if all have one status; otherwise the argument."""
+    """Return the error that can stand for a whole exception group; the argument itself if there is no such error.
+
+    The group's first error stands for it if that is its only error, or if all its errors have the same status.
+    """
     first, *others = _leaves(error)
     status = _status_code(first)
-    return first if all(status is not None and _status_code(other) is status for other in others) else error
+    others_agree = all(status is not None and _status_code(other) is status for other in others)  # True without others.
+    return first if others_agree else error
 
 
 def _leaves(error: BaseException) -> Iterator[BaseException]:
@@ -87,26 +91,30 @@ def _status_code(error: BaseException) -> Status | None:
 
 
 def answer_to(error: BaseException, codec: MethodCodec, *, may_block: bool) -> StatusError | None:
-    """Return the error to send for an exception of a handler; None if the handler did not declare it.
+    """Return the error to send for an exception of a handler.
+
+    Returns None for an exception without a status, and for an ``ApplicationError`` that the method does not declare.
+    :func:`undeclared` creates the error to send for these two.
 
     Raises:
         Bulky: the error is declared, its fields would take long to encode, and ``may_block`` is False.
         TypeError: the error is declared, but a field does not have the annotated type or cannot be sent.
     """
     error = leading_error(error)
-    # asyncio is not imported for this check. The empty tuple matches nothing.
-    if isinstance(error, getattr(sys.modules.get("asyncio"), "CancelledError", ())):
+    # This check must not import asyncio. If nothing else has imported it, the empty tuple matches no error.
+    asyncio_cancelled = getattr(sys.modules.get("asyncio"), "CancelledError", ())
+    if isinstance(error, asyncio_cancelled):
         return CallCancelled("the asyncio task was cancelled")
     if isinstance(error, NoWorkers) and not isinstance(error, StatusError):
         error = Unavailable(str(error), never_ran=True)
     if not isinstance(error, StatusError):
         return None
-    if not isinstance(error, ApplicationError):
+    if not isinstance(error, ApplicationError):  # a plain status, such as NotFound
         answer = _status_of(error, error.message)
         # Tell the caller if this status describes a call that the handler has made, and not the handler's own call.
         # An inner call that was rejected before it ran leaves no hop, so the error would look like the handler's own.
         answer.is_passed_on = error.never_ran or error.is_local or error.is_passed_on
-    elif (fields := codec.encode_error(error, may_block=may_block)) is not None:
+    elif (fields := codec.encode_error(error, may_block=may_block)) is not None:  # a declared ApplicationError
         answer = _status_of(error, codec.message_of(error))
         answer.wire_fields = fields
     else:  # an ApplicationError that this method does not declare
@@ -132,8 +140,12 @@ def undeclared(error: BaseException, method: str, call_id: str) -> Internal:
 def _wrong_type(error: BaseException, method: str) -> str:
     """Return the part of a ``TypeError`` about a handler's result that is safe to show to the caller, if any."""
     text = str(error) if type(error) is TypeError else ""
-    match = text.startswith(method) and _WRONG_TYPE.match(text, len(method))
-    return f": it {''.join(match.groups(''))}" if match else ""
+    # The codec's message begins with the name of the method.
+    match = _WRONG_TYPE.match(text, len(method)) if text.startswith(method) else None
+    if match is None:
+        return ""
+    safe_parts = match.groups(default="")
+    return f": it {''.join(safe_parts)}"
 
 
 def _hops_behind(error: BaseException) -> tuple[Hop, ...]:

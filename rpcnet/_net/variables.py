@@ -52,7 +52,7 @@ _OF_SERVICES = re.compile(r"RPCNET_(\w+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT
 """Matches the variables that Kubernetes and Docker set for a service whose name begins with ``rpcnet``."""
 
 _told: set[str] = set()
-"""The variables that this process has already warned about."""
+"""The names of the variables that this process has already warned about."""
 
 
 def read_variable(name: str) -> str | None:
@@ -92,7 +92,7 @@ def ignored_variables(*, meant: str = "") -> Iterator[str]:
     """Yield a sentence for each variable that has no effect, once per process.
 
     Args:
-        meant: report only variables that were probably meant to be this one.
+        meant: the name of a known variable, to report only its misspellings; empty to report everything.
     """
     for name in sorted(os.environ):
         match = _OURS.fullmatch(name)
@@ -111,15 +111,25 @@ def _why_ignored(name: str, tidied: str, meant: str) -> str:
     """
     if name in ALIASES and not meant:  # An alias works, unless the variable that it stands for is set too.
         used = ALIASES[name]
-        return f"the environment variable {name} has no effect, because {used} is set too" if used in os.environ else ""
-    # `RPCNET_PORT` is the user's mistake unless its value is a URL, as it is when a platform has set it.
-    if _OF_SERVICES.fullmatch(name) and (name != "RPCNET_PORT" or "://" in os.environ[name]):
+        if used in os.environ:
+            return f"the environment variable {name} has no effect, because {used} is set too"
+        return ""
+    if _is_set_by_platform(name):
         return ""
     closest = _closest(ALIASES.get(tidied, tidied))
     if meant and closest != meant:
         return ""
     hint = f"did you mean {closest}?" if closest else f"rpcnet reads: {', '.join(VARIABLES)}"
     return f"the environment variable {name!r} has no effect; {hint}"
+
+
+def _is_set_by_platform(name: str) -> bool:
+    """Return whether a variable in the environment looks as if Kubernetes or Docker has set it for a service."""
+    if not _OF_SERVICES.fullmatch(name):
+        return False
+    if name == "RPCNET_PORT":  # A platform sets it to a URL. Any other value is the user's mistake.
+        return "://" in os.environ[name]
+    return True
 
 
 def _closest(name: str) -> str:

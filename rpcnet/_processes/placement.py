@@ -15,8 +15,10 @@ The rules of this file:
   have state in its process that would be lost. For the same reason, a key does not move if its method forbids
   spill-over. Such calls have no ``affinity`` in the worker process, so :func:`movable_slots` ignores them.
 * A process has *room* if its cache is not full, or has a value that is not in use. It has had that room since the last
-  use of that value, or for ever if the cache is not full. A key only moves to room that is older than the key's
-  previous load, so it displaces no value that is used as often as the key itself.
+  use of that value, or for ever if the cache is not full.
+* A key only moves to room that is older than the key's previous load. Suppose that A was loaded at 10 s, and again at
+  12 s. It may displace a value that was last used at 9 s, but not one that was used at 11 s. So a key displaces no
+  value that is used as often as the key itself.
 * In the example, B is reported as thrashing too, but must not follow A. So after a move, the two processes start
   afresh: a load before the move is no evidence of thrashing, and room only counts from the time of the move.
 * If a thrashing key cannot move, the service has a *shortage* of room. A busy key that spills over would then evict the
@@ -115,6 +117,7 @@ class Placement:
             now: the time.
         """
         shortage = self.shortages[service]
+        # Room only counts from the time of the shortage. For a process without room, `since` is infinite.
         since = max(room_since.get(shortage.method, math.inf), shortage.at)
         if now - since >= shortage.spare_after:
             shortage.spare.add(index)  # The process stays spare, even when the calls that spill over fill its room.
@@ -138,11 +141,15 @@ class Placement:
             return None  # The calls have only spilled over to that process.
         if self.has_changed_since(source, loaded_at):
             return None  # The move of another key may have solved the problem.
-        # Choose the process that has had room for the longest time.
+        # Choose the other process that has had room for the longest time. Its room only counts from the latest move
+        # from or to that process. For a process without room, the time is infinite.
         since = {index: max(room_since.get(index, math.inf), self._changed_at[index]) for index in order[1:]}
         target = min(since, key=since.__getitem__, default=None)
+        if target is None:
+            return None  # The pool has no other process.
         # The room must be older than the previous load of the value, and must have lasted for `_LEAST_IDLE`.
-        if target is None or since[target] >= min(loaded_at, now - _LEAST_IDLE):
+        room_needed_before = min(loaded_at, now - _LEAST_IDLE)
+        if since[target] >= room_needed_before:
             return None
         self._moved.renew((service, key_slot), [target, *(index for index in order if index != target)])
         self._changed_at[source] = self._changed_at[target] = now

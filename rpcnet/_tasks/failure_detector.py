@@ -74,7 +74,11 @@ class FailureDetectorTask:
         now = trio.current_time()
         self._machine = DetectorMachine(local_id=local_id, config=config, gossip=gossip, rng=rng, now=now)
         self._machine.reset(nodes_of(bus), now)
-        self._schedule_tick(now)
+        self._tick_at: float
+        """When the next tick is due."""
+        self._was_calm_when_scheduled: bool
+        """Whether the machine was calm when ``_tick_at`` was chosen, so that this tick has the longer interval."""
+        self._schedule_tick(now)  # This sets both.
         self._sleeping: trio.CancelScope | None = None
         """The scope in which the timer loop sleeps; None while that loop is awake."""
         if is_restart:
@@ -126,7 +130,7 @@ class FailureDetectorTask:
 
     def _due(self) -> float:
         """Return when the machine's next timer or the next tick is due. Move the tick if its interval has changed."""
-        if self._machine.is_calm is not self._is_calm:
+        if self._machine.is_calm is not self._was_calm_when_scheduled:
             # A tick that is already late is not moved, so that its delay is still measured.
             now = trio.current_time()
             if now < self._tick_at:
@@ -148,8 +152,8 @@ class FailureDetectorTask:
 
     def _schedule_tick(self, now: float) -> None:
         """Choose the time of the next tick, aligned with the regular probes, and tell the machine to expect it."""
-        self._is_calm = self._machine.is_calm
-        interval = self._tick_interval * (_CALM_FACTOR if self._is_calm else 1)
+        self._was_calm_when_scheduled = self._machine.is_calm
+        interval = self._tick_interval * (_CALM_FACTOR if self._was_calm_when_scheduled else 1)
         self._wake_ups.start = self._machine.period_at
         self._tick_at = self._wake_ups.next(interval, now)
         self._machine.expect_tick(self._tick_at)

@@ -60,13 +60,25 @@ _ONE_IN = 8
 
 
 class Shedder:
-    """Learns the patience of the clients of one method without streams, and decides which requests to refuse."""
+    """Learns the patience of the clients of one method without streams, and decides which requests to refuse.
+
+    It is in one of three states, and only refuses requests in the last:
+
+    * *Expired*, while ``now > _forget_at``. This is the initial state. The old waits stay in their fields, but do not
+      count. The next client that leaves discards them, and starts the next state.
+    * *Learning*, while ``_patience`` is infinite: there are too few disconnects or moments, or most waits are stays.
+    * *Known*, while ``_patience`` is finite.
+
+    ``_remember`` postpones the expiry. ``_add_wait`` moves between learning and known, in both directions.
+    """
 
     def __init__(self) -> None:
         self._limit = ConcurrencyLimit()
         """Estimates whether a new call would end within a given time. It only refuses with evidence of a queue."""
         self._answers: deque[float] = deque(maxlen=_RECENT)
         """The seconds that the latest answers took."""
+
+        # The patience. `_add_wait` computes `_shortest_stay` and `_patience` from `_waits`.
         self._waits: deque[float] = deque(maxlen=_RECENT)
         """The seconds after which the latest clients left, with infinity for each stay."""
         self._shortest_stay = math.inf
@@ -75,14 +87,19 @@ class Shedder:
         """The median of ``_waits``; infinite while the patience is unknown."""
         self._forget_at = -math.inf
         """When the patience expires, unless another client leaves."""
+
         self._short_calls = 0
         """Counts the short calls, so that one in ``_ONE_IN`` is recorded."""
+
+        # The moments, which `on_disconnect` counts.
         self._moments = 0
         """At how many separate moments clients have left, since the patience last expired."""
         self._moment_at = -math.inf
         """The time of the first disconnect of the latest moment."""
         self._moment_wait = 0.0
         """The seconds that the client of that disconnect had waited."""
+
+        # The probes, which `start_probe` schedules.
         self._probed_at = -math.inf
         """When the last probe began."""
         self._refusals = 0
@@ -90,11 +107,13 @@ class Shedder:
 
     def refuses(self, now: float) -> bool:
         """Return whether a new request without a deadline would be answered too late."""
-        if now > self._forget_at or self._patience == math.inf:
+        if now > self._forget_at or self._patience == math.inf:  # The state is "expired" or "learning".
             return False
-        # Only refused requests become probes, so a recent `_probed_at` means that requests are being refused. A recent
-        # `_moment_at` means that clients are leaving. If both hold, be stricter; see `_RECOVERY_SHARE`.
-        is_recovering = now < min(self._moment_at, self._probed_at) + 2 * self._patience
+        # Be stricter (see `_RECOVERY_SHARE`) if both of these have happened within twice the patience:
+        # * A moment has begun, so clients are still leaving.
+        # * A probe has begun. Only refused requests become probes, so requests are being refused.
+        both_happened_since = min(self._moment_at, self._probed_at)
+        is_recovering = now < both_happened_since + 2 * self._patience
         allowed_seconds = self._patience * _RECOVERY_SHARE if is_recovering else self._patience
         return self._limit.refusal(allowed_seconds, now) is not None
 

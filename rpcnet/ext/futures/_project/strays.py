@@ -39,7 +39,15 @@ class Strays:
     def __init__(self, project: Project) -> None:
         self._project = project
         self._warned: dict[tuple[bool, Area], set[str]] = {}
-        """The paths that warnings have covered. The key is whether they were written, and where they are."""
+        """The *subjects* of the warnings so far, by whether the access was a write, and by its area.
+
+        A subject is the file or directory that a warning covers, so that it is not repeated:
+
+        * Outside the project, it is the directory of the file, with everything below it.
+        * Otherwise, it is the entry that ``mirror=`` would need: "data" for "data/a/b.csv", with everything below it.
+        * For an output directly in the project's directory, it is that directory. As an exception, this subject only
+          covers the files directly in it, and not the whole project.
+        """
 
     def check(self, report: FileReport) -> str:
         """Log warnings. Return a note that explains the report's ``FileNotFoundError``, or an empty string."""
@@ -63,10 +71,8 @@ class Strays:
         warned = self._warned.setdefault((access.use is Use.WRITE, access.area), set())
         if len(warned) >= _MAX_WARNINGS:
             return
-        # `warned` has the files and directories of earlier warnings. A warning about "data" also covers "data/a/b.csv".
-        # But the project's directory must not cover the whole project, so it is left out here. It only stands for the
-        # files directly in it, whose warning the comparison with `_subject` below keeps from being repeated.
-        if is_within(access.name, warned - {self._project.directory}):
+        covered_recursively = warned - {self._project.directory}
+        if is_within(access.name, covered_recursively):
             return  # An earlier warning covers this file.
         problem = self._problem(host, access)
         if problem and self._subject(access) not in warned:
@@ -77,9 +83,9 @@ class Strays:
         """Return the file or directory that a warning about an access covers, so that it is not repeated."""
         if access.area is Area.OUTSIDE:
             return os.path.dirname(access.name)
-        top = os.path.normpath(os.path.join(self._project.directory, self._entry(access.name)))
-        # `top` is the file itself if it lies directly in the project's directory. One warning covers all such outputs.
-        return self._project.directory if access.use is Use.WRITE and top == access.name else top
+        entry_path = os.path.normpath(os.path.join(self._project.directory, self._entry(access.name)))
+        is_top_level_output = access.use is Use.WRITE and entry_path == access.name
+        return self._project.directory if is_top_level_output else entry_path
 
     def _entry(self, name: str) -> str:
         """Return the entry of ``mirror=`` that would cover a name."""
@@ -94,13 +100,15 @@ class Strays:
         if isinstance(access.found, Identity):
             # The task has written outside the project, which is fine on a file system that both machines share.
             return "which stays there" if _stays_behind(access.found, identity(access.name)) else ""
-        if access.area is Area.OUTSIDE and access.use is not Use.READ and access.found is not None:
-            return ""  # It exists, and is expected to differ, such as a listing of /tmp.
+        is_unread_outside = access.area is Area.OUTSIDE and access.use is not Use.READ
+        if is_unread_outside and access.found is not None:
+            return ""  # The path exists, and is expected to differ, such as a listing of /tmp.
         if access.use is Use.WRITE:
             # The output is gone again (None), is not a regular file (the fingerprint "no file"), or is a file that
             # `exclude=` keeps on the host.
             is_harmless = access.found in (None, "no file") or self._project.excludes(access.name)
             return "" if is_harmless else f"which stays there as {access.path!r}"
+        # The task has looked for, read or listed the path, so compare both sides.
         ours = fingerprint(access.name, access.use)
         if ours in (None, access.found):
             return ""  # The script lacks the file too, or has an equal file.
