@@ -97,7 +97,12 @@ def is_overdue(file: IO[bytes]) -> bool:
 def as_result(file: IO[bytes], cause: str, *, has_timed_out: bool) -> bytes | None:
     """Return the encoded result of a call whose process has died; None if the journal is empty or cannot be read.
 
-    The result is a list of three byte strings: an empty one, the cause of the process's end, and the journal's content.
+    The result is a list of three byte strings:
+
+    1. An empty string. It tells the caller that the process has died, because in an ordinary response of a worker the
+       first part is never empty.
+    2. The cause of the process's end.
+    3. The journal's content.
     """
     with contextlib.suppress(OSError):
         file.seek(_DEADLINE.size)

@@ -50,11 +50,15 @@ def row_problem(row: Any, fields: Collection[str]) -> tuple[str, str] | None:
     """
     stored = vars(row)
     mapped = row._sa_class_manager  # noqa: SLF001 - it has no public name
-    is_model = is_pydantic_model(type(row))  # pydantic reads the __dict__, so it never loads a missing attribute.
+    is_model = is_pydantic_model(type(row))
     for name in mapped:
+        # First, look for a field without a value. An ordinary row may still load it from the database now. A pydantic
+        # model is read through its __dict__, which never loads anything.
         if name in fields and name not in stored and (is_model or not _can_load(row, name)):
             return name, _NOT_LOADED
-        # Look for loaded data that is not sent: a collection of related rows, or a value that is not a field.
+        # Second, look for loaded data that would be lost:
+        # * a collection of related rows that is not empty;
+        # * outside the fields, a single related row, or in a pydantic model any value other than None.
         value = stored.get(name)
         if is_related_rows(value):
             if len(stored[name]):

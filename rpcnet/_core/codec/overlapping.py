@@ -64,12 +64,12 @@ def overlapping_pack(members: Mapping[Any, Conversion], tags: Mapping[Any, str],
         kind: _Choice([candidate(member) for member in sorted(alike, key=_is_general)])
         for kind, alike in shared_types(members).items()
     }
-    unshared = [kind for kind in (describe(member).type for member in members) if kind not in choices]
+    unshared_types = [kind for kind in (describe(member).type for member in members) if kind not in choices]
 
     def pack(value: Any) -> Any:
         choice = choices.get(type(value))
         # The value may be of a subclass of a shared type. But if that subclass is a member itself, that member wins.
-        if choice is None and type(value) not in unshared:
+        if choice is None and type(value) not in unshared_types:
             choice = next((shared for kind, shared in choices.items() if isinstance(value, kind)), None)
         return by_type(value) if choice is None else choice.pack(value)
 
@@ -146,15 +146,21 @@ class _Choice:
         return outcome
 
     def _attempt(self, value: Any) -> list[Any] | tuple[str, str]:
-        """Return the list ``[tag, packed value]``, or the tuple ``(problem, path)`` if no member accepts the value."""
+        """Return the list ``[tag, packed value]``, or the tuple ``(problem, path)`` if no member accepts the value.
+
+        The first member that accepts the value wins, unless it may have rounded an int. In that case, the later members
+        with the same keys are tried too, and the result with the fewest large floats wins.
+        """
         distances = [candidate.distance(value) for candidate in self._candidates]
         least = min(distances)
         problems = []
-        best: list[Any] = []
+        best: list[Any] = []  # Empty until a member has accepted the value.
         best_keys = None
         for distance, (_, tag, pack, keys) in zip(distances, self._candidates, strict=True):
-            # After a success, a further member is only tried if it has the same keys and might avoid rounding.
-            if distance == least and (not best or (keys == best_keys and _large_floats(best))):
+            if distance == least and (
+                not best  # No member has accepted the value yet,
+                or (keys == best_keys and _large_floats(best))  # or this member might round fewer ints.
+            ):
                 try:
                     packed = [tag, pack(value)]
                     best = min(best, packed, key=_large_floats) if best else packed

@@ -10,7 +10,20 @@ So a node is either halted *by its own count*, like d and e, or only follows, li
 Following cannot be the rule for every node: one node that returns halted would then stop a cluster that may continue.
 So a node that has been writable for a while is *sure*, and trusts its own count whatever others report. Until then it
 is *new*, like f. It stops being sure when it loses its quorum or is cut off, because the others may have given it up
-since. :class:`Trust` has these states, and ``renewal.py`` has their timing.
+since. These are the states of :class:`Trust`; ``partition.py`` and ``renewal.py`` call the methods that change them::
+
+    method            the node has ...                                 from    to
+    sure              stayed writable for long enough                  any     SURE
+    established       stayed writable, but only during a mass join     NEW     UNTRIED
+    without_quorum    lost its quorum, or was cut off                  SURE    UNSURE
+    adopted           taken over the voters of a node that is sure     any     UNSURE
+
+Three conditions are kept beside that state. Each has its own beginning and end::
+
+    condition      begins in       ends in
+    follows        after_change    after_change, after_stable_point, sure, adopted
+    is_outdated    outdated        sure, adopted
+    is_blind       blind           sure (unless the event loop still lags), adopted
 
 The rules of this file:
 
@@ -86,7 +99,7 @@ class HaltFollower:
 
     trust: Trust = Trust.NEW
     follows: bool = False
-    """Whether the node may not continue because others may not."""
+    """Whether the node halts because other nodes are halted."""
     is_outdated: bool = False
     """Whether it has met a member whose voters are much newer. Its own voters then give it no quorum any more, even
     after that member has gone."""

@@ -9,7 +9,7 @@ a file that a task has written. A slot has the mirrored files, and these small f
 * ``used`` is touched by each keeper that takes the slot. A slot that was not used for 30 days is emptied.
 * ``unfetched`` exists until a keeper has seen that all outputs are back. Such slots are taken first, so that those
   outputs are fetched.
-* ``delivering`` tells a keeper what the files are that its predecessor has left unfetched; see below.
+* ``delivering`` tells a keeper whether the files that its predecessor has left unfetched are outputs; see below.
 * ``identity`` has random bytes, and ``notices`` has warnings for the next run; see the methods of :class:`Slot`.
 
 During a run, the script fetches the outputs of each task together with the task's result, and ``delivering`` exists.
@@ -19,8 +19,12 @@ Suppose that the connection to the host is lost at that time. What the remaining
   tasks that have failed or have run again, so they must not count as outputs.
 * If another run takes the slot, it knows nothing about those tasks, and must fetch the files as outputs.
 
-So the marker must only be valid for the very next keeper. It contains the modification time of ``used``, which changes
-whenever the slot is taken. Only a keeper of the same script writes the marker again, with the new time.
+So the marker ``delivering`` must only be valid for the very next keeper. It contains a modification time, and is
+*valid* while ``used`` still has that time. A keeper that takes the slot (:func:`take_slot`):
+
+1. notes whether the marker is valid, and ignores it unless this keeper's script has had the slot before;
+2. touches ``used``, which invalidates the marker;
+3. writes the marker again with the new time if it has counted in step 1, and otherwise removes it.
 
 A slot belongs to one project and one entry of ``hosts``, which together form its *key*. It is used by one keeper at a
 time, so a second script with the same key gets the slot with the next number.
@@ -50,7 +54,7 @@ class Slot(NamedTuple):
     directory: Path
     lock: IO[bytes]
     was_released: bool
-    """Whether its last keeper has ended in order, or there was none."""
+    """Whether its last keeper has released it before ending, or there was no earlier keeper."""
     was_delivering: bool
     """Whether the same script has had the slot before, and its marker ``delivering`` is still valid."""
 
@@ -94,6 +98,7 @@ def take_slot(cache: Path, key: str, preferred: str) -> Slot:
     ``preferred`` is the slot that this script had before it lost the host; empty if there is none.
     """
     names = [f"{key}-{number}" for number in range(_MAX_SLOTS)]
+    # False sorts first, so the preferred slot leads, followed by the slots with the file `unfetched`.
     names.sort(key=lambda name: (name != preferred, not (cache / name / "unfetched").exists()))
     for name in names:
         (cache / name).mkdir(mode=0o700, exist_ok=True)
@@ -137,6 +142,7 @@ def _try_to_take(directory: Path) -> Slot | None:
 
 
 def _is_delivering(directory: Path) -> bool:
+    """Return whether a slot has a valid marker ``delivering``."""
     with contextlib.suppress(OSError):
         return (directory / "delivering").read_bytes() == _time_of_use(directory)
     return False

@@ -34,7 +34,10 @@ _NEVER = 1 << 30
 """A threshold for the oldest generation of the garbage collector that is never reached."""
 _limiters: trio.lowlevel.RunVar[dict[str, trio.CapacityLimiter]] = trio.lowlevel.RunVar("rpcnet codec threads")
 _usual_blocks = 0
-"""The number of allocated memory blocks before the first long message, or after the last ``_collect_if_grown``."""
+"""The baseline for ``_collect_if_grown``, in allocated memory blocks; 0 until the first long message.
+
+It is measured before the first long message is decoded, and again after each collection that the function runs.
+"""
 
 
 async def encoded(encode: Callable[..., bytes], *values: Any) -> bytes:
@@ -71,7 +74,12 @@ def _without_full_collections(decode: Callable[[bytes], T], body: bytes) -> T:
     """Decode while the garbage collector looks only at young objects.
 
     A full collection would otherwise visit all objects whenever their number has grown by a quarter. It stops every
-    thread meanwhile, including the event loop.
+    thread meanwhile, including the event loop. The steps are:
+
+    1. Suspend full collections, by setting the threshold of the oldest generation to ``_NEVER``.
+    2. Run one full collection explicitly if memory has doubled, which makes up for the collections that were skipped.
+    3. Decode.
+    4. Skip the full collection that has become due meanwhile, and restore the threshold.
     """
     young, middle, old = gc.get_threshold()
     if old == _NEVER:  # The thread of another Trio run has already suspended full collections.
@@ -98,7 +106,7 @@ def _collect_if_grown() -> None:
         gc.collect()
         _usual_blocks = sys.getallocatedblocks()
     else:
-        _usual_blocks = _usual_blocks or blocks
+        _usual_blocks = _usual_blocks or blocks  # The first long message sets the baseline.
 
 
 def _forget_missed_collections() -> None:

@@ -89,16 +89,22 @@ def reduce_cache(cached: Any, version: Version | None) -> Any:
 
 
 def _find(version: Version | None, parameters: dict[str, Any]) -> Any:
-    """Unpickle a cached function: return the existing wrapper if its entries are valid, and otherwise a new one."""
+    """Unpickle a cached function: return the existing wrapper if its entries are valid, and otherwise a new one.
+
+    The cases are:
+
+    * No version: a new wrapper, which the worker does not keep.
+    * A version that the worker does not have: a new wrapper, whose entries last until ``cache_checks.py`` objects.
+    * The same version, still lasting: the existing wrapper.
+    * The same version, after a failed check: a new wrapper that is not lasting either, so each task starts empty.
+    """
     if version is None:
         return functools.lru_cache(**parameters)(functools.partial(id))  # `_set_state` replaces the placeholder `id`.
     cache = _caches.pop(version.address, None)
-    is_new = cache is None or cache.version != version
-    if cache is None or is_new or not cache.is_lasting:
-        # Start with no entries. The entries of a new version last until it fails a check in `cache_checks.py`. A known
-        # version only gets here after such a failure, so `is_lasting` stays False, and each task gets an empty cache.
-        cached = _find(None, parameters)
-        cache = Cache(version, cached, cached.__wrapped__, is_lasting=is_new)
+    is_new_version = cache is None or cache.version != version
+    if cache is None or is_new_version or not cache.is_lasting:
+        new_wrapper = _find(None, parameters)
+        cache = Cache(version, new_wrapper, new_wrapper.__wrapped__, is_lasting=is_new_version)
     _caches[version.address] = cache
     if len(_caches) > MAX_CACHES:
         del _caches[next(iter(_caches))]
@@ -109,9 +115,13 @@ def _find(version: Version | None, parameters: dict[str, Any]) -> Any:
 
 
 def _set_state(cached: Any, state: tuple[Version | None, dict[str, Any]]) -> None:
-    """Finish unpickling: make the wrapper call the function that has just been loaded."""
+    """Finish unpickling: make the wrapper call the function that has just been loaded.
+
+    The wrapper's ``__wrapped__`` changes its meaning here. In a new wrapper, it is the partial. After this function, it
+    is the script's function, as it is in the script.
+    """
     version, attributes = state
-    target = cached.__wrapped__  # In a new wrapper, this is the partial. The last line here overwrites the attribute.
+    target = cached.__wrapped__  # Without a version, the wrapper is always new, so this is the partial.
     function = attributes["__wrapped__"]
     if version is not None:
         cache, _ = scopes.current.caches[version.address]

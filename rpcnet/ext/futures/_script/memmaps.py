@@ -82,9 +82,12 @@ def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRan
     buffer = None
     is_dense = array.flags.forc  # Contiguous, in the order of Fortran or C.
     is_memmap = hasattr(array, "mode")
-    is_file_too_large = len(mapping) > _pickles.MAX_BYTES
-    if is_file_too_large and ((is_dense and not is_memmap) or array.nbytes > _pickles.MAX_BYTES):
-        # Cases 3 and 1: a range. If the file cannot be opened, for example after its deletion, the other cases apply.
+    is_file_huge = len(mapping) > _pickles.MAX_BYTES
+    if is_file_huge and (
+        (is_dense and not is_memmap)  # Case 3 at the top of this file: a contiguous plain ndarray.
+        or array.nbytes > _pickles.MAX_BYTES  # Case 1: a huge array.
+    ):
+        # A range. If the file cannot be opened, for example after its deletion, case 2 or 4 applies instead.
         origin = _origin(array, mapping)
         with suppress(OSError):
             buffer = stand_in(FileRange(OpenFile.at(origin.path, origin.inode), start - origin.zero, size))
@@ -95,7 +98,7 @@ def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRan
         memory.array = array  # Keeps the mapping alive.
         buffer = pickle.PickleBuffer(memory)
     if buffer is None:
-        return NotImplemented
+        return NotImplemented  # Case 4.
     return _array, (type(array), array.shape, array.dtype, buffer, before, array.strides)
 
 
@@ -108,7 +111,10 @@ def _array(cls: type, *layout: object) -> Any:
 
 
 def _origin(array: Any, mapping: mmap.mmap) -> _Origin:
-    """Ask Linux for the file behind a mapping. The file name that numpy has noted may belong to another file by now."""
+    """Ask Linux for the file behind a mapping. The file name that numpy has noted may belong to another file by now.
+
+    If the file cannot be found out, as on other systems, the result has an empty path.
+    """
     if mapping not in _origins:
         origin = _Origin(0, 0, "")
         with suppress(OSError):
