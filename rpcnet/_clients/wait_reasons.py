@@ -100,14 +100,17 @@ def explain(
             return Explanation(WaitReason.BUSY if slots.slots else WaitReason.NO_PROCESS, node.name)
 
         # The worker is not known to be full. Does the client lack a connection, or avoid the worker?
-        pause = None if node.id in usable else pause_of(node)  # infinite for a node that does not answer
-        # A dial only explains the wait if the calls could use the worker, or if its pause lasts until it answers.
-        if slots is Reach.UNREACHABLE or (slots is Reach.DIALLING and (node.id in usable or pause == math.inf)):
+        is_usable = node.id in usable
+        pause = None if is_usable else pause_of(node)
+        is_paused_until_it_answers = pause == math.inf
+        # A dial only explains the wait if the calls could use the worker once it is connected.
+        is_usable_once_connected = is_usable or is_paused_until_it_answers
+        if slots is Reach.UNREACHABLE or (slots is Reach.DIALLING and is_usable_once_connected):
             return Explanation(WaitReason.NO_CONNECTION, node.name)
         if pause is not None:
             return Explanation(WaitReason.PAUSED, node.name, pause)
-        # The worker is not paused, but is excluded for these calls. Unless they are retries, that is not worth a log.
-        if node.id not in usable:
+        if not is_usable:
+            # The worker is excluded only for these calls. That is logged for retries; `BUSY` is never logged.
             return Explanation(WaitReason.RETRY if has_failed else WaitReason.BUSY, node.name)
 
         # The calls may use this worker, so a limit holds them back.

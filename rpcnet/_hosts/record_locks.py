@@ -2,6 +2,13 @@
 
 When a process closes any descriptor of a file, it loses all its record locks on that file. So if rpcnet read the
 program's open database in order to copy it, it would silently unlock that database.
+
+There are two tests, and the second is a fast filter for the first:
+
+* :meth:`RecordLocks.is_locked` asks whether *this* process has locked a file. It lists all open descriptors, which is
+  slow, and examines each descriptor of that file.
+* ``RecordLocks._may_have_any_lock`` asks whether *any* process has locked an open file. On Linux, that takes one system
+  call. Elsewhere, or if that call fails, it falls back to the first test.
 """
 
 from __future__ import annotations
@@ -40,11 +47,12 @@ class RecordLocks:
         if time.monotonic() > self._listed_at + _CACHE_FOR:
             self._descriptors = _descriptors_by_file()
             self._listed_at = time.monotonic()
-        return any(map(_may_hold_lock, self._descriptors.get((status.st_dev, status.st_ino), ())))
+        return any(map(_may_hold_own_lock, self._descriptors.get((status.st_dev, status.st_ino), ())))
 
     def close(self, descriptor: int) -> None:
         """Close a file, or leave that to a later call if another thread has locked it since it was opened."""
-        if self._may_be_locked(descriptor) and RecordLocks().is_locked(os.fstat(descriptor)):  # with a fresh list
+        # A new `RecordLocks` lists the descriptors again. The cached list may lack the descriptor with the new lock.
+        if self._may_have_any_lock(descriptor) and RecordLocks().is_locked(os.fstat(descriptor)):
             _unclosed.append(descriptor)
         else:
             os.close(descriptor)
@@ -52,12 +60,12 @@ class RecordLocks:
         with suppress(IndexError):  # another thread has taken the rest
             for _ in range(len(_unclosed)):
                 earlier = _unclosed.popleft()
-                if self._may_be_locked(earlier):
+                if self._may_have_any_lock(earlier):
                     _unclosed.append(earlier)
                 else:
                     os.close(earlier)
 
-    def _may_be_locked(self, descriptor: int) -> bool:
+    def _may_have_any_lock(self, descriptor: int) -> bool:
         """Quickly check whether a file may be locked. On Linux, this is also true for a lock of another process.
 
         Plain ``F_GETLK`` would not work, because it ignores the locks of the calling process.
@@ -95,7 +103,7 @@ def _descriptors_by_file() -> dict[tuple[int, int], list[int]]:
     return by_file
 
 
-def _may_hold_lock(descriptor: int) -> bool:
+def _may_hold_own_lock(descriptor: int) -> bool:
     """Return whether this process may hold a record lock through a descriptor.
 
     Only Linux lists the locks. Elsewhere, a file that is open for reading and writing counts as a locked database.

@@ -106,8 +106,12 @@ def in_order(given: dict[str, Any], parameters: Sequence[FieldSchema], gap: Any 
             ordered.append(given[parameter.name])
         elif parameter.required:
             raise InvalidInput(f"is missing: {show(parameter.type)}", f".{parameter.name}")
-        elif number < last and parameter.default is ABSENT and gap is ABSENT:
+        elif number >= last:
+            continue  # An omitted trailing argument is not sent. The remaining branches fill a gap.
+        elif parameter.default is not ABSENT:
+            ordered.append(parameter.default)
+        elif gap is not ABSENT:
+            ordered.append(gap)
+        else:
             raise InvalidInput("must be given too: its default is known to the node alone", f".{parameter.name}")
-        elif number < last:
-            ordered.append(gap if parameter.default is ABSENT else parameter.default)
     return ordered

@@ -5,9 +5,15 @@ tables are known to be equal, and brought forward when there are signs that some
 number of nodes that have joined, restarted or failed. A node is *new* for half a minute after it has joined.
 
 Regular exchanges are with a random member. Large clusters need fewer, because each node has more peers to learn from.
-Answers to probes contain a hash of the answering node's table and key ring. If the latest hash equals this node's own,
-the next exchange is skipped. If it differs, the next exchange is with that node. Bringing an exchange forward discards
-the latest hash, so only a hash that arrives after that decides.
+Answers to probes contain a hash of the answering node's table and key ring. When an exchange is due, the latest of
+these hashes decides what happens::
+
+    it equals this node's own hash      the exchange is skipped
+    it differs                          the exchange is with the node that has sent it
+    there is no hash                    the exchange is with a random member
+
+The latest hash is discarded once it has decided, and whenever an exchange is brought forward. So a hash that brings an
+exchange forward is discarded too, and does not choose the partner.
 
 Gossip misses a few nodes when many change at once. So these signs bring the next exchange forward::
 
@@ -34,15 +40,15 @@ if TYPE_CHECKING:
     import random
 
 _JITTER = 0.2
-_SOON = 2.0
+_SOON = 2.0  # The delays in the table above are this one, `_AFTER_TURNOVER` and `_AFTER_TURNOVER_IF_NEW`.
 _AFTER_TURNOVER = 5.0
+_AFTER_TURNOVER_IF_NEW = 1.0
 _LITTLE_TURNOVER = 4  # A turnover of fewer nodes never brings an exchange forward.
 _MUCH_TURNOVER = 0.1  # On a node that is not new, the turnover must also reach this share of the cluster.
 _NEW_FOR = 30.0
-_AFTER_TURNOVER_IF_NEW = 1.0
 _CATCH_UP_FOR = 3.0  # Seconds after the last turnover for which a new node in a large cluster keeps exchanging.
 _SCALE_FROM = 32  # A cluster with more nodes is large.
-_DIFFERS_FOR = 10.0
+_DIFFERS_FOR = 10.0  # Both spans of 10 s in the table above.
 
 
 class SyncSchedule:
@@ -63,8 +69,8 @@ class SyncSchedule:
         """When this node joined, or turnover last brought an exchange forward."""
         self._compared: tuple[str, bool] | None = None
         """The address of the node whose hash came last, and whether that hash was equal; None if there is no hash."""
-        self._equal_at = now
-        """When a hash was last equal, or hashes had last differed for long enough to cause an exchange."""
+        self._waiting_since = now
+        """When the wait for an equal hash began. An equal hash restarts the wait, and so does its timeout."""
         self._healing_until = now
         """Until when a single different hash causes an exchange, because a failed node has returned."""
         self.at = now + rng.random() * self._interval
@@ -80,7 +86,8 @@ class SyncSchedule:
     def next(self, now: float) -> str | None:
         """Return the address for the exchange that is due, if one is needed, and schedule the next."""
         self.at = now + self._jittered(self._interval)
-        if self.is_new(now) and self._roster.n_present > _SCALE_FROM and now < self._changed_at + _CATCH_UP_FOR:
+        is_new_in_large_cluster = self.is_new(now) and self._roster.n_present > _SCALE_FROM
+        if is_new_in_large_cluster and now < self._changed_at + _CATCH_UP_FOR:
             # While nodes are still joining, neither an equal table nor an exchange without news proves that none is
             # missing. So the exchanges go on, whatever the hashes say.
             self._schedule_within(_SOON, now)
@@ -109,11 +116,11 @@ class SyncSchedule:
         """Compare this node's table with ``table``, the hash from the node at ``address``; return whether it equals."""
         is_equal = table == self._roster.summary
         self._compared = address, is_equal
-        has_differed_for_long = now > self._equal_at + _DIFFERS_FOR
+        has_differed_for_long = now > self._waiting_since + _DIFFERS_FOR
         if not is_equal and (self.is_new(now) or now < self._healing_until or has_differed_for_long):
             self.hasten(now)
         if is_equal or has_differed_for_long:
-            self._equal_at = now
+            self._waiting_since = now
         return is_equal
 
     def hasten(self, now: float) -> None:
@@ -133,7 +140,8 @@ class SyncSchedule:
         """
         self._turnover += 1
         is_new = self.is_new(now)
-        if self._turnover >= max(_LITTLE_TURNOVER, 0.0 if is_new else _MUCH_TURNOVER * self._roster.n_present):
+        share_of_cluster = 0.0 if is_new else _MUCH_TURNOVER * self._roster.n_present
+        if self._turnover >= max(_LITTLE_TURNOVER, share_of_cluster):
             self._turnover = 0
             self._changed_at = now
             self._schedule_within(_AFTER_TURNOVER_IF_NEW if is_new else _AFTER_TURNOVER, now)

@@ -12,6 +12,15 @@ For example, host A lacks an input file. A task fails there, and its second run 
 trusted, and a warning names it. The rules for choosing hosts are in :meth:`UnequalHosts.avoided_by`.
 
 The *roster* lists the hosts with their states. A host is *expected* if it runs, or is starting or restarting.
+
+A host can be in trouble in four independent ways::
+
+    the host      when                                                     consequence
+    is unfit      its initializer has failed, or its disk has no room      all tasks avoid it
+    has refused   it could not load a task, or failed its first run        that task avoids it
+    is failing    `_AVOIDED_AFTER` tasks in a row have failed              second runs avoid it
+    is a suspect  `_NAMED_AFTER` tasks in a row have failed, or more if    a warning names it once another host does
+                  the host is trusted                                      better
 """
 
 from __future__ import annotations
@@ -91,8 +100,8 @@ class UnequalHosts:
         avoided = group.refused_by | task.refused_by | unfit
         is_other_expected = self.expects_other_than(avoided)
         if task.first_run is None:
-            # Avoid as many hosts as possible, but leave at least one. If no host can run the task, it goes to any host,
-            # and fails with the error that it meets there.
+            # A first run must go somewhere. If no host is left, allow the hosts that have refused the task, and as a
+            # last resort the unfit hosts too. The task then fails with the error that it meets there.
             if is_other_expected:
                 return avoided
             return unfit if self.expects_other_than(unfit) else frozenset()
@@ -103,11 +112,12 @@ class UnequalHosts:
             # There is no third run, so also avoid the hosts that keep failing, unless all candidates do.
             failing = {name for name in candidates if self._records[name].failures >= _AVOIDED_AFTER}
             return avoided if failing == candidates else avoided | failing
-        # No other host runs. If the first host is trusted, the task's input is probably at fault, so the task does not
-        # wait for a host that a batch system such as Slurm may start much later. Otherwise it waits, so that a broken
-        # host that is alone for a while does not fail all tasks.
-        if not is_other_expected or self._records[task.first_run.host].is_trusted:
+        if not is_other_expected:
             return None
+        # Another host is expected, but a batch system such as Slurm may start it much later.
+        if self._records[task.first_run.host].is_trusted:
+            return None  # The task's input is probably at fault, so the task does not wait.
+        # The task waits, so that a broken host that is alone for a while does not fail all tasks.
         text = "a task has failed on %s, and waits for another host to start: %s"
         self._warn(("waits", task.first_run.host), text, task.first_run.host, task.first_run.summary)
         return avoided

@@ -47,12 +47,14 @@ def on_host(path: str) -> str:
     if path.startswith(f"{tree}/"):  # It is already translated. Without a tree, this holds for every absolute path.
         return path
     name = project.without_alias(os.path.normpath(path))  # This resolves symbolic links to the project's directories.
-    if not (project.mirrors(name) or (is_within(name, project.roots) and os.path.exists(tree + name))):
+    leads_into_tree = project.mirrors(name) or (is_within(name, project.roots) and os.path.exists(tree + name))
+    if not leads_into_tree:
         return path
-    # Keep the path as the script has written it, if possible; the tree has the same symbolic links to the project. But
-    # "/p/a/../b" only works if the tree has the directory "/p/a", the part before the last "/..". If it does not, use
-    # the normalized name. For a path without "..", that part is empty, so the test is of the tree itself, and passes.
-    return tree + (path if os.path.isdir(tree + path.rpartition("/..")[0]) else name)
+    # Keep the path as the script has written it, if possible; the tree has the same symbolic links to the project.
+    # But "/p/a/../b" only works if the tree has the directory "/p/a".
+    before_last_dots = path.rpartition("/..")[0]  # Empty for a path without "..", which always works.
+    works_as_written = os.path.isdir(tree + before_last_dots)
+    return tree + (path if works_as_written else name)
 
 
 def on_script(path: str) -> str:
