@@ -40,6 +40,13 @@ DRIFT = 0.05
 class Election:
     """The part of one node in the election; every node of the cluster serves one."""
 
+    # Every node is a voter, and one node is also the candidate. Three times hold their state:
+    #
+    #   role        before this time   the node                                set by
+    #   voter       _given_until       votes only for `_favourite`             each vote that it gives
+    #   voter       _settled_at        renews its vote, but gives no new one   each change of the electorate
+    #   candidate   _leads_until       leads                                   each majority that it collects
+
     def __init__(self) -> None:
         self._node: rpcnet.Node | None = None
         self._electorate: frozenset[str] = frozenset()

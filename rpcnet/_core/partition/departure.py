@@ -11,10 +11,12 @@ vote for their side, until the old generation has expired.
 
 The rules of this file:
 
-* A node stays if voters are *missing* (suspected or failed), and some generation would have no quorum without the node.
-  It then stays until the missing voters have no vote any more, because other nodes may be waiting to leave as well.
-* A host may have vanished unnoticed. So a node also stays while an old generation has only two or three voters, and
-  could not bear a loss without this node, although the newest generation could.
+* The first reason to stay is a known loss: voters are *missing* (suspected or failed), and some generation would have
+  no quorum without this node. Once the node has been needed, it stays until the missing voters have no vote any more,
+  because other nodes may be waiting to leave as well.
+* The second reason is a loss that nobody has noticed yet. If this node leaves a generation of two or three voters, at
+  most two remain, and one vanished host may cost them their quorum. So the node waits for such a generation to expire.
+  That only helps if the newest generation has at least four voters, so that three remain.
 * The node stays a second longer than needed, because generations expire at slightly different times on other nodes.
 * The node does not stay if that cannot help: if it is halted or alone, or if the quorum strategy uses no generations.
 * The node stays for twelve seconds at most.
@@ -61,13 +63,13 @@ class Departure:
     def _is_needed(self, seen: PartitionSnapshot, missing: list[str]) -> bool:
         """Return whether the cluster needs this node's vote now; ``missing`` are the suspect and lost voters."""
         voted_in = [generation for generation in seen.generations.live if self._local_id in generation.boots]
+        # The first reason to stay: a missing node still has a vote.
         if any(map(seen.generations.has_vote, missing)):
             without_this_node = [*missing, self._local_id]
             is_spare = all(generation.has_quorum(self._strategy, without_this_node) for generation in voted_in)
             was_needed_before = self._needed_at > -math.inf
             if was_needed_before or not is_spare:
                 return True
-        # A host may have vanished unnoticed. Without this node, an old generation of two or three voters could not bear
-        # that loss. Waiting for its expiry only helps if the newest generation could, by having at least four voters.
+        # The second reason to stay: this node votes in a generation of two or three, and the newest has four or more.
         n_newest = len(seen.generations.newest)
         return any(1 < len(generation.boots) <= _BEARS_A_LOSS < n_newest for generation in voted_in)

@@ -40,8 +40,8 @@ def unfinished_files(project: Project, receiver: Remote) -> set[str]:
     unfinished = set()
     for path, is_read_too in system.files_open_for_writing().items():
         name = project.without_alias(path)
-        # A worker may open a database or a memory map for reading and writing, and then only read it. If such a file
-        # were held back, the receiving host would use its old version.
+        # A worker may open a database or a memory map for reading and writing, and then only read it. Such a file is
+        # sent if the receiving host already has a version of it, because that host would otherwise use the old version.
         may_be_input = is_read_too and name in receiver.bases
         if path not in open_in_script and not may_be_input:
             unfinished.add(name)
@@ -49,7 +49,15 @@ def unfinished_files(project: Project, receiver: Remote) -> set[str]:
 
 
 class HostsInPlace(NamedTuple):
-    """The hosts that work in place. One transfer asks them for the scratch files of their running tasks."""
+    """The hosts that work in place. One transfer asks them for the scratch files of their running tasks.
+
+    The transfer calls :meth:`scratch_files` with the changed names, which takes these steps:
+
+    1. It keeps the names that are new to the receiving host.
+    2. It asks the receiving host which of these names its own tasks have created too. Such a name is *contested*.
+    3. It passes the contested names to the hosts in place, which answer with the :meth:`births` to hold back.
+    4. It repeats steps 2 and 3 for files that have changed meanwhile. A file that has vanished is held back too.
+    """
 
     hosts: Sequence[Remote]
     is_for_new_batch: bool
@@ -59,14 +67,13 @@ class HostsInPlace(NamedTuple):
         """Return which of the changed names must not go to the receiving host. The caller holds that host's lock."""
 
         def born(candidates: Collection[str]) -> set[str]:
-            """Return those candidates that the hosts in place want to be held back."""
+            """Steps 2 and 3: return the candidates that the hosts in place want to be held back."""
             return self.births(receiver.names_in_use(candidates)).intersection(candidates)
 
         if not self.hosts:
             return set()
         new = {name for name in names if name not in receiver.bases}
-        # `find_scratch` calls `born` again for files that change meanwhile, and adds the files that no longer exist.
-        # Its path prefix is empty, because on this machine a name is already a path.
+        # `find_scratch` is step 4. Its path prefix is empty, because on this machine a name is already a path.
         scratch = find_scratch(new, "", born)
         # The script may have put an input into a directory that a task has created. That directory must be sent.
         return scratch - {parent for name in new - scratch for parent in parents_of(name)}

@@ -13,8 +13,17 @@ So a server looks for a dead caller in these steps:
 3. After the first report, the server pings the caller. Any packet of the caller, from any address, cancels the reports.
 4. If the reports continue for ``REFUSED_FOR`` seconds, the server closes the connection.
 
-Silence is measured with the connection's idle timeout, which each packet of the caller restarts. The server's own ping
-can restart that timeout too, so the server notes the new start after pinging, and does not take it for an answer.
+A caller that waits for calls is therefore in one of three states. Any packet from the caller returns it to the first::
+
+    state       how it is stored                        what a report does
+    on time     not in `_overdue`                       nothing
+    overdue     in `_overdue`, without a recent report  makes the caller reported, and sends the ping
+    reported    in `_overdue`, with a recent report     closes the connection, if `REFUSED_FOR` has passed
+
+A reported caller is merely overdue again when its first report is older than ``_REPORT_LIFETIME``.
+
+No code here sees the caller's packets. Instead, each packet restarts the connection's idle timeout, so a caller has
+answered if that timeout now has a later start than the start that is stored in ``_Overdue.silent_since``.
 
 Datagrams to a lost host of the same subnet wait for ARP, and occupy the send buffer that all connections share. So the
 probes are limited, and a caller without a report gets no ping, because QUIC would retransmit the ping.
@@ -148,7 +157,9 @@ class LostCallers:
 
     def _ping(self, session: ServerSession, overdue: _Overdue) -> None:
         session.link.ping()
-        self._pump.flush()  # The ping may restart the idle timeout, which must not look like an answer.
+        # Sending the ping may restart the idle timeout, which would look like an answer. So send the ping now, and
+        # store the new start of the timeout.
+        self._pump.flush()
         overdue.silent_since = self._silent_since(session)
 
     def _silent_since(self, session: ServerSession) -> float:

@@ -36,7 +36,16 @@ _MAX_ENTRY_OBJECTS = 100_000
 
 
 class CacheUse:
-    """Observes the caches during one task. Create it just before the task, with its function and its arguments."""
+    """Observes the caches during one task. Create it just before the task, with its function and its arguments.
+
+    A ``Cache`` outlives this object, and carries three fields from task to task:
+
+    * ``is_lasting``: whether the next task gets the entries. :meth:`end` clears it when a check fails.
+    * ``state``: the digest of the cached function and of all values that it uses, taken before the first task. Each
+      check compares it with a new digest. It is None if the function cannot be pickled.
+    * ``check_seconds``: the time that checks may still take. A task that adds entries raises this budget by its own
+      duration, and each check lowers the budget.
+    """
 
     def __init__(self, *task: object) -> None:
         self._task = task
@@ -48,7 +57,6 @@ class CacheUse:
         for cache, function in scopes.current.caches.values():
             cache.redirect(function)  # After a miss, the cache must call this task's copy.
             if cache.is_lasting and cache.state is None:
-                # Before the first task, record the digest with which later checks compare the function's values.
                 cache.state = _state_of(function)
             self._before.append((cache, function, cache.cached.cache_info().misses))
         self._values = self._globals.copy()
@@ -65,12 +73,11 @@ class CacheUse:
         lost = []
         for cache, function, misses in self._before:
             if cache.cached.cache_info().misses != misses:
-                # `check_seconds` is the time that checks may still take. Tasks that add entries raise that budget.
                 cache.check_seconds += seconds
                 cache.is_lasting = cache.is_lasting and self._may_last(cache, function)
                 if seconds > SLOW_TASK and not cache.is_lasting and cache.cached.cache_info().currsize == 1:
                     lost.append(getattr(function, "__qualname__", ""))
-        # The name of a method has a dot. It is left out, because its entries belong to the task's object anyway.
+        # Leave out methods, whose qualified names have a dot. A method's entries belong to the task's object anyway.
         return [name for name in lost if name.isidentifier()]
 
     def _may_last(self, cache: Cache, function: object) -> bool:
@@ -86,15 +93,16 @@ class CacheUse:
 
     def _refers_to_task(self, cache: Cache) -> bool:
         """Return whether an entry leads to a function of the task, or to one of its mutable arguments or globals."""
-        # Walk through the objects in the entries. In a function or class, only follow the `kept_parts`, which loading
-        # the next task does not replace. Objects beyond the limit are not checked.
+        # First collect the mutable objects in the entries. In a function or class, only follow the `kept_parts`, which
+        # loading the next task does not replace. Objects beyond the limit are not checked.
         mutable = set()  # The addresses of the mutable objects in the entries.
         for value in islice(reachable(cache.entries(), kept_parts), _MAX_ENTRY_OBJECTS):
             if type(value) is FunctionType and value.__globals__ is self._globals:
                 return True
             if has_identity(value):
                 mutable.add(id(value))
-        # The globals from the initializer are the same objects in all tasks. Only the other globals are copies.
+        # Then look for those objects in what the task has its own copy of: its function, arguments and globals. The
+        # globals from the initializer are left out, because they are the same objects in all tasks.
         initialized = scopes.initialized.get(scopes.MAIN, ())
         copies = [value for name, value in self._values.items() if name not in initialized and name[:2] != "__"]
         return bool(mutable) and not mutable.isdisjoint(map(id, reachable([*self._task, *copies])))
