@@ -60,15 +60,19 @@ def constrained(schema: Schema, metadata: Iterable[Any]) -> Schema:
         return {**schema, "anyOf": [constrained(member, marks) for member in schema["anyOf"]]}
     result = dict(schema)
     kind = schema.get("type")
+    is_numeric = kind in ("integer", "number", ["string", "number"])  # The last is the type of a Decimal.
+    is_choice_or_encoded = "enum" in schema or "contentEncoding" in schema
     for mark in marks:
-        if kind in ("integer", "number", ["string", "number"]):  # The last is the type of a Decimal.
+        if is_numeric:
             bounds = ((keyword, getattr(mark, name, None)) for name, keyword in _BOUNDS.items())
             result |= {keyword: _number(bound) for keyword, bound in bounds if _is_number(bound)}
-        elif isinstance(kind, str) and kind in _LENGTHS and schema.keys().isdisjoint(("enum", "contentEncoding")):
-            lengths = ((end, getattr(mark, f"{end}_length", None)) for end in ("min", "max"))
-            result |= {end + _LENGTHS[kind]: length for end, length in lengths if length is not None}
+        elif isinstance(kind, str) and kind in _LENGTHS and not is_choice_or_encoded:
+            for limit in ("min", "max"):
+                length = getattr(mark, f"{limit}_length", None)
+                if length is not None:
+                    result[limit + _LENGTHS[kind]] = length
             if kind == "string" and (pattern := getattr(mark, "pattern", None)) is not None:
-                result["pattern"] = getattr(pattern, "pattern", pattern)
+                result["pattern"] = getattr(pattern, "pattern", pattern)  # A compiled pattern gives its text.
     return result
 
 

@@ -89,7 +89,8 @@ def around_of(service: object, definition: ServiceDefinition) -> AroundCalls:
     methods: list[types.MethodType] = [getattr(service, name) for name in dict.fromkeys(marked)]
     plain_methods = [method for method in methods if not _is_async(method)]
     async_methods = [method for method in methods if _is_async(method)]
-    if methods and not (plain_methods and async_methods):  # Only one sort of handlers is surrounded.
+    has_both_sorts = bool(plain_methods and async_methods)
+    if methods and not has_both_sorts:
         _report_skipped_handlers(definition, methods[0].__name__, is_plain=bool(plain_methods))
     # A plain method that is not a generator returns a context manager itself.
     blocks: list[Around] = [
@@ -111,8 +112,11 @@ def _report_skipped_handlers(definition: ServiceDefinition, name: str, *, is_pla
         ConfigError: no handler is surrounded. If some handlers are, a warning is logged instead.
     """
     handlers = (*definition.methods.values(), *definition.periodic.values())
-    # Only the handlers that run in a thread are plain. The skipped handlers are those of the other sort.
-    skipped = [handler.name for handler in handlers if (handler.kind is Kind.THREAD) != is_plain]
+    # Only the handlers that run in a thread count as plain.
+    if is_plain:
+        skipped = [handler.name for handler in handlers if handler.kind is not Kind.THREAD]
+    else:
+        skipped = [handler.name for handler in handlers if handler.kind is Kind.THREAD]
     if not skipped:
         return
     surrounded = "plain def" if is_plain else "async def"

@@ -33,25 +33,27 @@ def awaitable(function: Any, *, asyncio: bool) -> Any:
         function: the method, with its decorators.
         asyncio: whether the method runs under asyncio, and so cannot use Trio's threads.
     """
-    # Only continue for a plain function with a single result, below which there is an `async def`.
-    is_plain = not inspect.iscoroutinefunction(function) and not answers_with_stream(function)
-    if not is_plain or not inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction)):
+    if inspect.iscoroutinefunction(function) or answers_with_stream(function):
         return function
-    may_block = not asyncio
+    wraps_async_def = inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction))
+    if not wraps_async_def:
+        return function
+    # The wrapper may block, so it needs a thread until it has returned an awaitable once.
+    needs_thread = not asyncio
 
     @functools.wraps(function)
     async def call(*args: Any, **kwargs: Any) -> Any:
-        nonlocal may_block
+        nonlocal needs_thread
         # An async stream among the arguments, or an asyncio caller, rules out Trio's threads.
         has_stream = any(isinstance(value, AsyncIterable) for value in (*args, *kwargs.values()))
-        if may_block and not has_stream and not in_asyncio_task():
+        if needs_thread and not has_stream and not in_asyncio_task():
             # The result is wrapped in a list, because Trio raises an error if a thread returns a coroutine.
             (result,) = await run_in_thread(lambda: [function(*args, **kwargs)])
         else:
             result = function(*args, **kwargs)
         if not inspect.isawaitable(result):
             return result
-        may_block = False  # The wrapper passes the coroutine on, so later calls need no thread.
+        needs_thread = False  # The wrapper passes the coroutine on, so later calls need no thread.
         return await result
 
     return call

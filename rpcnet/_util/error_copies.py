@@ -22,17 +22,18 @@ def copy_of_error(error: BaseException, traceback: TracebackType | None) -> Base
         copied = builtin.__new__(kind, *error.args)
     except (TypeError, ValueError):
         copied = _copy_by_extension(error)
-    if copied is error:
+    if copied is error:  # No copy could be made.
         return error.with_traceback(traceback)
     # Set the attributes through their descriptors, because the class may be frozen.
     for name in ("args", "__cause__", "__context__"):
         vars(BaseException)[name].__set__(copied, getattr(error, name))
+    # Copy the attributes that are not in `__dict__`: `__slots__`, and the fields of built-in errors, such as `errno`.
     slots = [member for base in kind.__mro__ for member in vars(base).values() if type(member) is MemberDescriptorType]
     for slot in slots:
+        no_value = slot  # A sentinel for an empty slot of the copy: no slot has its own descriptor as its value.
         with suppress(AttributeError):  # the slot is empty, or read-only
-            # Only set what differs. An unset field of OSError reads as None, but would be printed once it is set to
-            # None. The default of `getattr` is `slot`, which equals no value, so an empty slot of the copy is set.
-            if slot.__get__(error) is not getattr(copied, slot.__name__, slot):
+            # Only set what differs. An unset field of OSError reads as None, but is printed once it is set to None.
+            if slot.__get__(error) is not getattr(copied, slot.__name__, no_value):
                 slot.__set__(copied, slot.__get__(error))
     vars(copied).update(vars(error))
     if isinstance(notes := vars(error).get("__notes__"), list):

@@ -50,7 +50,7 @@ class RoundTripModel:
 
     def __init__(self, prior: float, predict: Callable[[str], float | None] = _unknown) -> None:
         self._predict = predict
-        # All round trips in this class are stored as natural logarithms.
+        # The next three attributes hold the natural logarithms of seconds. The public methods take and return seconds.
         self._typical: BoundedDict[str, float] = BoundedDict(_MAX_PEERS)
         """The typical round trip of each recently measured peer."""
         self._all = math.log(prior)
@@ -61,12 +61,13 @@ class RoundTripModel:
         self._mean = 0.0
         self._variance = 1.0
         self._weight = _PRIOR_WEIGHT
+        """The total weight of the samples so far. Each new sample has the weight 1, and older samples fade."""
 
     def observe(self, peer: str, rtt: float) -> None:
         """Record a measured round trip of ``rtt`` seconds."""
-        value = math.log(max(rtt, _LEAST))
+        log_rtt = math.log(max(rtt, _LEAST))
         # Update the exponentially weighted mean and variance of the deviation from the prediction.
-        residual = value - self._expected(peer)
+        residual = log_rtt - self._expected(peer)
         self._weight = self._weight * _FORGET + 1.0
         gain = 1.0 / self._weight
         surprise = residual - self._mean
@@ -74,17 +75,17 @@ class RoundTripModel:
         self._variance = (1.0 - gain) * (self._variance + gain * surprise * surprise)
 
         # Update the predictions, for all peers and for this one.
-        self._all += max(gain, 1.0 - _FORGET) * (value - self._all)
-        typical = self._typical.get(peer, value)
-        self._typical.renew(peer, typical + _OWN_HISTORY_GAIN * (value - typical))
+        self._all += max(gain, 1.0 - _FORGET) * (log_rtt - self._all)
+        log_typical = self._typical.get(peer, log_rtt)
+        self._typical.renew(peer, log_typical + _OWN_HISTORY_GAIN * (log_rtt - log_typical))
 
     def forget(self, peer: str) -> None:
         self._typical.pop(peer, None)
 
     def measured(self, peer: str) -> float | None:
         """Return the recently measured round trip to ``peer`` in seconds; None if there is none."""
-        typical = self._typical.get(peer)
-        return None if typical is None else math.exp(typical)
+        log_typical = self._typical.get(peer)
+        return None if log_typical is None else math.exp(log_typical)
 
     @property
     def typical(self) -> float:
@@ -111,13 +112,15 @@ class RoundTripModel:
 
     def _expected(self, peer: str) -> float:
         """Return the logarithm of the predicted round trip."""
-        typical = self._typical.get(peer)
-        if typical is not None:
-            return typical
+        log_typical = self._typical.get(peer)
+        if log_typical is not None:
+            return log_typical
         from_coordinates = self._predict(peer)
         if from_coordinates is None:
             return self._all
-        return min(math.log(max(from_coordinates, _LEAST)), max(self._most, self._all))
+        log_predicted = math.log(max(from_coordinates, _LEAST))
+        log_limit = max(self._most, self._all)
+        return min(log_predicted, log_limit)
 
     @property
     def _sigma(self) -> float:

@@ -51,7 +51,15 @@ def longest_of_class(stall: float) -> float:
 
 
 class StallMonitor:
-    """Measures this node's stall class and reports stalls to its application."""
+    """Measures this node's stall class and reports stalls to its application.
+
+    The monitor also chooses the speed of the ticks (:attr:`needs_fast_ticks`). The first row that applies counts::
+
+        a handler has blocked the loop since the last tick     fast
+        no stall in the last ten seconds (*punctual*)          slow
+        `repeated` has reached a second (*overloaded*)         slow
+        otherwise                                              fast
+    """
 
     def __init__(self, now: float) -> None:
         self.stall = 0.0
@@ -71,7 +79,9 @@ class StallMonitor:
         self._blocked = 0.0
         """The longest time for which a handler has blocked the loop since the last tick."""
         self._stalled_at = now - _PUNCTUAL_AFTER
+        """The time of the last tick that was late enough for a class above 0."""
         self._is_punctual = True
+        """Whether ``_stalled_at`` was at least ``_PUNCTUAL_AFTER`` ago, as of the last tick."""
 
     @property
     def needs_fast_ticks(self) -> bool:
@@ -95,7 +105,12 @@ class StallMonitor:
         self._blocked = max(self._blocked, seconds)
 
     def observe(self, lateness: float, now: float) -> list[ClusterEvent] | None:
-        """Record the lateness of a tick; return None if the class is unchanged, otherwise the events to emit."""
+        """Record the lateness of a tick.
+
+        Returns:
+            None if the class is unchanged. Otherwise the events to emit: a ``LocalDegraded`` if the class has just
+            reached ``DEGRADED_STALL``, and an empty list for any other change.
+        """
         lateness = max(lateness, self._blocked)
         before = self.stall
         self.stall = self._measure(lateness, now)
@@ -105,7 +120,8 @@ class StallMonitor:
         self._is_punctual = now >= self._stalled_at + _PUNCTUAL_AFTER
         if self.stall == before:
             return None
-        if before >= DEGRADED_STALL or self.stall < DEGRADED_STALL:
+        has_become_degraded = before < DEGRADED_STALL <= self.stall
+        if not has_become_degraded:
             return []
         is_recent = 0.0 <= now - self._handler_at <= _HANDLER_AGE
         return [LocalDegraded(stall=self.stall, handler=self._handler if is_recent else None, at=now)]

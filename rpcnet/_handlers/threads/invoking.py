@@ -16,9 +16,7 @@ The rules of this file:
   because the block must stay open until the last value.
 * The outcome is *captured*, which means encoded or copied, in the handler's thread; see ``../capture.py``. A capture
   takes a result as the only item of a list.
-* Trio raises ``RuntimeError`` if it cannot start a thread, but a handler may raise that class too. With a single
-  result, the handler's errors are captured and never raised here, so the error must be Trio's. With a stream of
-  results, the handler's errors are also raised, so the code checks whether the handler has started.
+* Trio raises ``RuntimeError`` if it cannot start a thread. A handler's own ``RuntimeError`` must not be taken for that.
 """
 
 from __future__ import annotations
@@ -103,16 +101,20 @@ def in_thread(
         if not method.shape.streams_results:
             try:
                 return await run_with_portal(lambda portal: called(start, call, [portal]), limiter=source)
-            except RuntimeError as error:  # no thread could be started; the handler's own errors are captured
+            except RuntimeError as error:
+                # `called` captures the handler's errors and never raises them, so Trio could not start a thread.
                 raise no_thread(call, error) from error
 
-        # The results are a stream. The thread captures the handler's error into this list, but not an error of sending.
+        # The results are a stream. `send_from_thread` raises three sorts of errors:
+        # 1. An error of the handler. The thread has already captured it into `failures`.
+        # 2. An error of sending, which is captured below.
+        # 3. Trio's `RuntimeError`, if no thread could be started. The handler has then neither started nor failed.
         failures: list[Captured[T]] = []
         on_error = partial(_add_failure, failures, capture)
         try:
             await send_from_thread(stream, start, codec.encode_result, source, on_error, around=around_stream)
         except Exception as error:
-            if isinstance(error, RuntimeError) and not (failures or has_started):  # no thread could be started
+            if isinstance(error, RuntimeError) and not failures and not has_started:
                 raise no_thread(call, error) from error
             return failures.pop() if failures else capture.error(error)
         return capture.result(call, [None])
@@ -127,7 +129,10 @@ def _add_failure(failures: list[Captured[T]], capture: Capture[T], error: Except
 
 @contextmanager
 def _noting_failure(around: Around) -> Iterator[None]:
-    """Enter ``@around_calls``. On an error, keep its context variables for the log before it resets them."""
+    """Enter the ``@around_calls`` block. On an error, save the context variables for the log.
+
+    They must be saved inside the block, because the block resets its own variables when it exits.
+    """
     with around():
         try:
             yield

@@ -43,6 +43,7 @@ class NodeSocket:
         self._theirs: socket.socket | None = None
         """The node's own socket, which is only used to look at its receive buffer."""
         self._full_since: float | None = None
+        """Since when the node's receive buffer has been more than half full; None if it had room at the last look."""
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
             with contextlib.suppress(OSError):
                 self._socket.setsockopt(socket.SOL_SOCKET, option, _BUFFER_BYTES)
@@ -64,14 +65,15 @@ class NodeSocket:
 
     def send(self, datagrams: Sequence[bytes]) -> None:
         """Send datagrams. Neighbours of equal size go in one system call, so that the node wakes less often."""
-        for size, equal in itertools.groupby(datagrams, len):
-            most = min(_MAX_RUN_BYTES // max(size, 1), _MAX_SEGMENTS) or 1  # datagrams in one system call
-            while run := list(itertools.islice(equal, most)):
+        for size, neighbours in itertools.groupby(datagrams, len):
+            max_run_length = min(_MAX_RUN_BYTES // max(size, 1), _MAX_SEGMENTS) or 1
+            while run := list(itertools.islice(neighbours, max_run_length)):
                 self._wait_for_room()
-                if not (len(run) > 1 and self._send_together(run, size)):
-                    for datagram in run:
-                        with contextlib.suppress(OSError):
-                            self._socket.send(datagram)
+                if len(run) > 1 and self._send_together(run, size):
+                    continue
+                for datagram in run:
+                    with contextlib.suppress(OSError):
+                        self._socket.send(datagram)
 
     def _wait_for_room(self) -> None:
         """Wait until the node's receive buffer is at most half full, unless it has been fuller for too long."""
@@ -92,7 +94,10 @@ class NodeSocket:
         return False
 
     def _send_together(self, run: list[bytes], size: int) -> bool:
-        """Send datagrams of one size with UDP segmentation offload. Return False if that does not work here."""
+        """Send datagrams of one size with UDP segmentation offload. Return whether they were sent.
+
+        After one failure, the offload is never tried again.
+        """
         if sys.platform != "win32" and self._can_segment:
             try:
                 # This call raises before Linux 4.18, where `sendmsg` would silently send one long datagram.

@@ -127,12 +127,11 @@ def _races(entries: Sequence[TraceEntry], calls: Iterable[list[int]], message: s
         starts = [index for index in steps if entries[index].word == "serves"]
         handler_starts += [(start, sorted({*steps[:2], start})) for start in starts]
 
-    # Go through the handlers in the order in which they started. `newest` has the steps of the most recently sent call
-    # that was served so far, by identifier and then by method. A call of any method can overtake, as `delete('k1')` may
-    # overtake `put('k1', 1)`.
+    # Indices follow the order of time, so `steps[0]`, the entry "calls", says when a call was sent.
+    # `newest[identifier][method]` has the steps of the call that was sent last, among the calls served so far.
     newest: dict[str, dict[str, list[int]]] = {identifier: {} for identifier in identifiers}
     races = []  # Pairs of a sort key and a group.
-    # Indices follow the order of time, so `steps[0]`, the entry "calls", says when a call was sent.
+    # Go through the handlers in the order in which they started.
     for index, steps in sorted(handler_starts):
         method, _, arguments = entries[index].what.partition("(")
         # The keys are the identifiers of the message among the arguments of this call.
@@ -140,14 +139,16 @@ def _races(entries: Sequence[TraceEntry], calls: Iterable[list[int]], message: s
         keys = [word for word in words if word in identifiers and not word.isdigit()]
         if not keys and words and words[0] in identifiers:
             keys = words[:1]  # Numbers often agree by chance, so a number only counts as the first argument.
-        # The call was overtaken if a call with the same key was sent later, but has been served already.
+        # The call was overtaken if a call with the same key was sent later, but has been served already. That call
+        # may be of any method, as `delete('k1')` may overtake `put('k1', 1)`.
         for key in keys:
             sent_later = [other_steps for other_steps in newest[key].values() if other_steps[0] > steps[0]]
             if sent_later:
                 n_shared = len(identifiers.intersection(words))
-                races.append((-n_shared, [*steps, *chain(*sent_later[:2])]))  # The minus sorts the best race first.
-            # Keep the call that was sent last. `max` compares the lists by their first step.
-            newest[key][method] = max(steps, newest[key].get(method, steps))
+                race_steps = [*steps, *chain(*sent_later[:2])]
+                races.append((-n_shared, race_steps))  # The minus sorts the best race first.
+            previous_steps = newest[key].get(method, steps)
+            newest[key][method] = max(steps, previous_steps)  # Lists compare by their first step: when they were sent.
     return [group for _, group in sorted(races)]
 
 

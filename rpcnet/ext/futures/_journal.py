@@ -60,7 +60,9 @@ class Journal:
     def append(self, result: Pickle) -> bool:
         """Write a result. Return False if that has failed, in which case the next task must not start."""
         buffers = [pickle.PickleBuffer(buffer) for buffer in result.buffers]
-        return not self._has_begun or self._write(pickle.dumps((result.pieces, buffers, result.size), 5))
+        if not self._has_begun:
+            return True  # The chunk runs without a journal, so the next task may start.
+        return self._write(pickle.dumps((result.pieces, buffers, result.size), 5))
 
     def _write(self, record: bytes) -> bool:
         """Append a record, and return whether all of it was written."""
