@@ -20,12 +20,19 @@ from rpcnet._core.scheduling.job import Job
 
 
 class _Waiters:
-    """The jobs of one method that wait for the same connection."""
+    """The jobs of one method that wait for the same connection.
+
+    ``oldest`` goes through three states:
+
+    1. None: the dial is still running, so the number of slots is unknown.
+    2. A set of jobs: the first job to wake has chosen the oldest jobs, one for each slot. Each of them is removed when
+       it leaves its ``waiting`` block. All other jobs wait for ``oldest_have_gone``.
+    3. Empty: the oldest jobs have gone, ``oldest_have_gone`` is set, and no job waits any more.
+    """
 
     def __init__(self) -> None:
         self.all: set[Job] = set()
         self.oldest: set[Job] | None = None
-        """The jobs that go first, and have not gone yet; None until the number of slots is known."""
         self.oldest_have_gone = trio.Event()
 
 

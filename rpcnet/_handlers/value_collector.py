@@ -1,5 +1,6 @@
 """Frees the closed values of ``@loaded`` methods that have reference cycles, such as Keras models.
 
+A ``@loaded`` method loads a costly value and caches it. Reference counting cannot free such a value if it has a cycle.
 Python's garbage collector counts objects and not bytes, so by itself it may leave several models in memory, and never
 runs on an idle node. But a full collection stops all threads. The rules of this file:
 
@@ -35,8 +36,12 @@ _RETURN_TIME = 0.01
 def may_have_cycle(value: object) -> bool:
     """Return whether reference counting may fail to free a value, or a part of it."""
     # A depth-first search. The path has each object with the parts that are still to be visited.
+    # `is_on_path` has the state of each object, by id():
+    #   missing   The object has not been visited.
+    #   True      Its parts are being searched, so meeting the object again closes a cycle.
+    #   False     Its parts have been searched, and have no cycle.
     path: list[tuple[object, list[object]]] = [(None, [value])]
-    is_on_path: dict[int, bool] = {}  # by id(), for each visited object; False once all its parts have been searched
+    is_on_path: dict[int, bool] = {}
     references = 0
     while path and references <= _MAX_REFERENCES:
         owner, parts = path[-1]

@@ -4,8 +4,14 @@
 the application's own call of that function would have no effect. If rpcnet waited instead, a call of
 ``logging.warning`` would add Python's plain handler, because it calls ``basicConfig`` without arguments.
 
-Therefore ``basicConfig`` is wrapped: without arguments it adds the default handler, and with arguments it replaces the
-default handler. It also adds ``LogFields`` to the handlers, so that their formats can use the fields of a call.
+Therefore the default handler is installed in steps:
+
+1. :func:`set_default_log` wraps ``basicConfig``. The root logger does not get the default handler yet.
+2. The application is loaded. A call of ``basicConfig`` without arguments now adds the default handler, unless the
+   application has added its own. A call with arguments, now or later, replaces the default handler.
+3. :func:`start_default_log` makes a call without arguments, in case nothing else has done so.
+
+Each call also adds ``LogFields`` to the root handlers, so that their formats can use the fields of an RPC call.
 
 A root handler that was there before rpcnet's command started, such as OpenTelemetry's, is called an *exporter*. It does
 not count as the application's configuration, unless it writes to the console.
@@ -42,7 +48,10 @@ class _Formatter(logging.Formatter):
 
 
 class _Escaping(logging.Formatter):
-    """The application's format, but further lines of rpcnet's records are indented, so no caller can forge a record."""
+    """A copy of the application's formatter that indents every line but the first in rpcnet's records.
+
+    These records may quote a caller's text. Without the indent, a line break in that text could forge a record.
+    """
 
     def __init__(self, plain: logging.Formatter) -> None:
         vars(self).update(vars(plain))
@@ -84,16 +93,16 @@ def set_default_log(handler: logging.Handler) -> Callable[[], None]:
     @functools.wraps(configure)
     def configure_or_default(**settings: Any) -> None:
         """Take the place of ``logging.basicConfig``."""
-        kept = [other_handler for other_handler in logging.root.handlers if other_handler in exporters]
+        root_exporters = [other_handler for other_handler in logging.root.handlers if other_handler in exporters]
         if settings:
-            # Remove these handlers for the call, or `basicConfig` would do nothing.
-            for other_handler in (handler, *kept):
+            # `basicConfig` does nothing if the root logger has handlers. Only the exporters are put back afterwards.
+            for other_handler in (handler, *root_exporters):
                 logging.root.removeHandler(other_handler)
             try:
                 configure(**settings)
             finally:
-                logging.root.handlers += kept
-        elif kept == logging.root.handlers:  # the application has added no handler
+                logging.root.handlers += root_exporters
+        elif root_exporters == logging.root.handlers:  # The root logger has no handlers except exporters.
             logging.root.addHandler(handler)
         # Give all handlers the fields of calls, and make plain formats safe against forged lines.
         for other_handler in logging.root.handlers:

@@ -54,15 +54,21 @@ def send_file(link: Link, tree: Tree, name: str, stamp: Stamp, count: Count = bo
 
 
 class Arrival:
-    """The next file that arrives on a link. Unless all its blocks are read, :meth:`skip` must be called."""
+    """The next file that arrives on a link. Unless all its blocks are read, :meth:`skip` must be called.
+
+    ``digest`` holds the file's last record, and so also shows how far the file has been read::
+
+        empty             the last record has not been read, and more blocks may follow
+        begins with "!"   the sender has given up the file; `check` raises
+        anything else     all blocks have been read, and this is the sender's digest of them
+    """
 
     def __init__(self, link: Link, count: Count = bool) -> None:
         self._link = link
         self._count = count
-        first = link.read()
-        self.mode = int(first or b"0") & 0o777
-        self.digest = "" if first else self._read_end()
-        """The last record, which is the digest or a failure; empty until the last block has been read."""
+        permissions = link.read()  # Empty if the sender has given up immediately. The last record then follows.
+        self.mode = int(permissions or b"0") & 0o777
+        self.digest = "" if permissions else self._read_end()
 
     def check(self) -> None:
         """Raise ``OSError`` if the sender has given up the file."""

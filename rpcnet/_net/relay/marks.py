@@ -49,20 +49,27 @@ def mark(address: str, stack: ExitStack) -> None:
 def may_be_relayed(address: str) -> bool:
     """Return whether a caller at this address of this machine may be the client of a relay.
 
-    That is so if its port is marked. It is also so if the port is not open any more, because a relayed client can leave
-    before its call starts, and its mark is gone then.
+    The answer depends on the caller's port:
+
+    * The port is marked: True.
+    * The port has no mark, and is open: False.
+    * The port has no mark, and is closed: True. A relayed client can leave before its call starts, and its mark is gone
+      then.
+
+    An inconclusive test counts as True. But a process that cannot have abstract sockets always gets False.
     """
     host, port = parse_address(address)
     with ExitStack() as stack:
         if (sock := _unix_socket(stack)) is None:
             return False
+        # Look for the mark by connecting to it. Only a refused connection proves that there is no mark.
         if sock.connect_ex(_NAME.format(port)) != errno.ECONNREFUSED:
-            return True  # The mark exists, or its absence is not certain.
-    # The port has no mark. If it can be bound, nobody has it open any more, and the result is True.
+            return True
+    # The port has no mark. Test whether it is open, by trying to bind it.
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as udp:
         try:
             udp.bind((host, port))
         except OSError as error:
             # "In use" means that the port is open. A privileged port cannot be tested, but a relay never uses one.
             return error.errno not in (errno.EADDRINUSE, errno.EACCES)
-    return True
+    return True  # The bind has succeeded, so the port was closed.

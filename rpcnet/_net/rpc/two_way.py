@@ -50,7 +50,8 @@ class TwoWay:
 
     Args:
         forth: handles the calls of the side that dialled.
-        open_back: returns the session that handles the calls of the other side; called when it is first needed.
+        open_back: a factory for the session that handles the calls of the other side. The method :meth:`open_back`
+            calls this factory only once, and keeps the session.
     """
 
     __slots__ = ("_back", "_forth", "_open_back")
@@ -125,10 +126,11 @@ class ReverseClientSession(ClientSession):
         self.is_two_way = True
         self.is_draining = is_draining
         self.set_open()
-        # From now on, the link has two sessions, so a `TwoWay` must route its events.
+        # From now on, the link has two sessions, so a `TwoWay` must route its events. A `TwoWay` only reports progress
+        # and the end of the link to a back session that it has opened. This session exists already, so open it now.
         handler = TwoWay(server, lambda: self)
         self.link.handler = handler
-        handler.open_back()  # This makes the handler store this session, which must hear of progress and of the end.
+        handler.open_back()
 
     @property
     def has_called(self) -> bool:
@@ -155,9 +157,13 @@ class ReverseClientSession(ClientSession):
         super()._send_demand(number, demand)
 
     def _prepare(self) -> None:
-        """Open the lanes before the first call."""
+        """Open the lanes before the first call.
+
+        This does nothing if the lanes are open already, or cannot be opened because the link is not ready or the peer's
+        HELLO is unknown. If the connection is closing, the call then waits for its end, and fails.
+        """
         if self._lanes or not self.link.is_ready or self.peer_hello is None:
-            return  # if the connection is closing, the call waits for its end and fails
+            return
         try:
             self.open_lanes(self.peer_hello)
         except ProtocolError as error:

@@ -7,11 +7,15 @@ The rules of this file:
 * The port does not send a datagram that is larger than every real path carries (1200 bytes), like a kernel that reports
   EMSGSIZE. A link of the network may have a smaller limit.
 * If the receive queue is full, the newest datagram is dropped.
-* If the port has sent a datagram to a closed port, the network may answer with a *refusal*, which stands for ICMP "port
-  unreachable". :meth:`MemoryPort.refused` returns the addresses that have refused. This is unrelated to the datagrams
-  that the port itself refuses to send, which ``_refused`` counts and ``note_refused`` reports.
-* :meth:`MemoryPort.wait_readable` returns as long as a datagram is queued. After a refusal, it returns until
-  :meth:`MemoryPort.receive` has found the queue empty.
+* The port is *readable* while a datagram is queued. A refusal also makes the port readable, until
+  :meth:`MemoryPort.receive` finds the queue empty. :meth:`MemoryPort.wait_readable` does not wait on a readable port.
+
+The interfaces use "refused" for two unrelated things:
+
+* Outgoing: the port, or its network, does not accept a datagram for sending. The statistic is ``datagrams_refused``.
+  The port reports its own such decisions with ``note_refused``.
+* Incoming: a datagram has reached a closed port, and the network may answer with a *refusal*, which stands for ICMP
+  "port unreachable". The statistic is ``refusals``, and :meth:`MemoryPort.refused` returns the closed addresses.
 """
 
 from __future__ import annotations
