@@ -31,8 +31,11 @@ from .running import RunningCall
 
 T = TypeVar("T")
 _RESOLUTION = 0.01
-"""The least seconds between two scans of the running calls. A call that fails this close to its deadline counts as
-timed out, because a nested call may report the inherited deadline slightly early."""
+"""The least seconds between two scans of the running calls.
+
+It is also the tolerance of ``has_expired``: a call that fails this close to its deadline counts as timed out, because a
+nested call may report the inherited deadline slightly early.
+"""
 
 
 class HandlerTimeouts:
@@ -40,12 +43,15 @@ class HandlerTimeouts:
 
     def __init__(self) -> None:
         self.tell_node: Callable[[IncomingCall], None] | None = None
-        """In a worker process, reports that the timeout of a call has begun."""
+        """In a worker process, tells the node that the timeout of a call has begun. None in a node."""
 
     def open(self, nursery: trio.Nursery, suspended: Collection[RunningCall]) -> None:
         """Begin to watch the calls of a server.
 
-        ``suspended`` is its live collection of running calls: those whose handlers have not ended in their first step.
+        Args:
+            nursery: runs the task of the timer.
+            suspended: the calls whose handlers have had to wait, and have not ended yet. The server keeps this
+                collection up to date.
         """
         self._nursery = nursery
         self._suspended = suspended
@@ -87,14 +93,15 @@ class HandlerTimeouts:
     def _expire(self, now: float) -> None:
         """Answer and cancel the calls whose timeout has passed, and set the timer for the next one."""
         due = math.inf
-        for running in [active for active in self._suspended if active.call.timeout and not active.call.is_cancelled]:
+        watched = [running for running in self._suspended if running.call.timeout and not running.call.is_cancelled]
+        for running in watched:
             call = running.call
             if call.deadline > now:
                 due = min(due, call.deadline)
                 continue
-            # `tell_node` is None in a node, which answers the caller now. A worker process leaves that to its node, and
-            # only answers the node when the handler has ended.
-            if self.tell_node is None:
+            # A node answers the caller now. A worker process only answers its node when the handler has ended.
+            is_node = self.tell_node is None
+            if is_node:
                 call.session.refuse(call, timeout_error(running))
                 call.is_answered = True
             call.cancel()

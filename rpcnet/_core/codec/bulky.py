@@ -1,6 +1,12 @@
 """Recognizes *bulky* messages, which have so many values that converting them would block the event loop.
 
-Bulky messages are converted in a thread instead; see ``_net/rpc/codec_threads.py``.
+Bulky messages are converted in a thread instead; see ``_net/rpc/codec_threads.py``. Each direction has
+its own test:
+
+* Decoding: the receiver asks :func:`is_bulky` beforehand. A message is bulky if it is longer than ``BULKY_BYTES``, and
+  also has more than ``_FEW_VALUES`` values.
+* Encoding: the encoder starts in the event loop. It raises :class:`Bulky` when the value exceeds ``BULKY_ELEMENTS`` or
+  ``BULKY_PART_BYTES``, and its caller then starts again in a thread.
 
 The rules of this file:
 
@@ -108,8 +114,8 @@ def is_bulky(body: bytes | bytearray | ReceivedParts | Parts) -> bool:
         return True
     # A long message may have one of the classes of `typed_arrays.py`, which keep its memory in place to avoid copies.
     if isinstance(body, Parts):  # It was encoded in this process, in several pieces of memory.
-        # The message is bulky if any value remains after the first few. `heads` yields one tuple for each value.
-        return any(itertools.islice(heads(body), _FEW_VALUES, None))
+        further_values = itertools.islice(heads(body), _FEW_VALUES, None)  # `heads` yields one tuple for each value.
+        return any(further_values)
     if isinstance(body, ReceivedParts):  # It is still in the pieces in which it has arrived.
         # A message that is a single string has only one value, so it need not be joined for counting.
         return not body.is_one_string and is_bulky(body.joined())
@@ -152,11 +158,12 @@ def has_more_values(data: bytes | bytearray, limit: int) -> bool:
 def _patterns() -> tuple[re.Pattern[bytes], ...]:
     """Return regular expressions for one CBOR value, for exactly ``_STEP`` values, and for up to ``_STEP`` values.
 
-    They count several times as fast as a loop in Python. For a container or a tag, they match only the head. Any other
-    value is matched whole, except a string of 256 bytes or more, which is not matched.
+    They count several times as fast as a loop in Python. For a container or a tag, they match only the *head*, the
+    bytes before its content. Any other value is matched whole, except a string of 256 bytes or more, which is not
+    matched.
     """
 
-    def heads(argument: int, majors: Iterable[int]) -> bytes:
+    def first_byte(argument: int, majors: Iterable[int]) -> bytes:
         """Return a pattern for a first byte with one of these major types, and this number in its five low bits."""
         return b"[%s]" % b"".join(b"\\x%02x" % (major << 5 | argument) for major in majors)
 
@@ -169,11 +176,11 @@ def _patterns() -> tuple[re.Pattern[bytes], ...]:
         # the other values and heads that take one byte
         rb"[\x20-\x37\x80-\x97\xa0-\xb7\xc0-\xd7\xe0-\xf3\xf7]",
         # a number, or a head, with 1, 2, 4 or 8 further bytes
-        *(heads(24 + exponent, others) + b".{%d}" % (1 << exponent) for exponent in range(4)),
+        *(first_byte(24 + exponent, others) + b".{%d}" % (1 << exponent) for exponent in range(4)),
         # a string whose length is in its first byte
-        *(heads(size, strings) + b".{%d}" % size for size in range(24)),
+        *(first_byte(size, strings) + b".{%d}" % size for size in range(24)),
         # a string whose length is in its second byte
-        heads(24, strings) + b"(?:%s)" % b"|".join(b"\\x%02x.{%d}" % (size, size) for size in range(256)),
+        first_byte(24, strings) + b"(?:%s)" % b"|".join(b"\\x%02x.{%d}" % (size, size) for size in range(256)),
     ]
     one_value = b"(?:%s)" % b"|".join(kinds)
     return tuple(re.compile(one_value + count, re.DOTALL) for count in (b"", b"{%d}+" % _STEP, b"{1,%d}" % _STEP))

@@ -3,12 +3,14 @@
 The gateway has no code of the services. It builds a :class:`Method` from the description that a node gives of the
 method. During an upgrade, nodes may give different descriptions, and each of these is one *version*.
 
-There are two ways in which a result becomes JSON:
+There are three ways in which a result becomes JSON:
 
 * Usually, the node serializes results and errors as JSON, and the gateway passes that text on as a ``JsonText``. Models
   such as pydantic's can hide fields and secrets, and only a process that has their classes knows what to hide.
-* An *older node* runs an rpcnet that cannot do so. Its values are converted here, according to its description of the
-  method, and nothing is hidden.
+* If the client has middleware that sees results, the node's JSON is parsed into plain data for that middleware. The
+  gateway then serializes this data again.
+* An *older node* runs an rpcnet that cannot serialize JSON. Its values are converted here, according to its
+  description of the method, and nothing is hidden.
 """
 
 from __future__ import annotations
@@ -80,8 +82,8 @@ class Method:
         if self.is_of_older_node:
             self._contract = described_service(data)
         else:
-            # If the client has middleware that sees results, the JSON has to be parsed for it, so a result is plain
-            # data instead of a `JsonText`. `as_json` names the parameters whose JSON the node reads itself.
+            # With `parses`, a result is plain data for the client's middleware, instead of a `JsonText`.
+            # `as_json` names the parameters whose JSON the node reads itself.
             parses = cluster._caller.shows_results  # noqa: SLF001 - a part of the same package
             self._contract = json_contract(data, style, self.json.as_json, values=self.values, parses=parses)
         self._without_metadata: Any = getattr(cluster.stub(self._contract), description.name)
@@ -98,11 +100,11 @@ class Method:
         # which `passed` removes.
         method: RemoteMethod = passed(self._without_metadata)
         target = method.target.changed(metadata=encode_metadata(metadata, method.config.max_metadata_bytes))
-        # The new method needs the wrapper too, unless there was none, as in an asyncio service. The wrapper is a
-        # partial whose `args[0]` is the bridge between asyncio and Trio.
-        if method is self._without_metadata:
+        if method is self._without_metadata:  # There was no wrapper, as in an asyncio service.
             return RemoteMethod.of(method.caller, target, method.config)
-        return method.for_asyncio(self._without_metadata.args[0], target)
+        # The new method needs a wrapper too. The old wrapper is a partial, which has the bridge from asyncio to Trio.
+        bridge = self._without_metadata.args[0]
+        return method.for_asyncio(bridge, target)
 
     def is_large(self, result: object) -> bool:
         """Return whether :meth:`result_json` should run in a thread, so that other requests go on."""
@@ -113,8 +115,7 @@ class Method:
         if type(result) is JsonText:
             return result.text
         with JsonBudget(self.description.full_name):
-            # Unless the node is older, the result only gets here if its JSON was parsed for the client's middleware.
-            # It is then plain data already.
+            # The result of an older node must be converted. Any other result was parsed from JSON, and is plain data.
             data = self.values.to_json(result, self.description.result) if self.is_of_older_node else result
             return json_text(data, self.style)
 

@@ -42,7 +42,11 @@ class WaitingRoom:
             raise rpcnet.ConfigError(f"wait_for_worker = {seconds!r}: must be a finite number of seconds, at least 0")
         self.seconds = seconds
         self.arrival = asyncio.Event()
-        """Set and replaced when a worker or the cluster appears. Take it before an attempt, so that none is missed."""
+        """Set, and replaced by a new event, when a worker or the cluster appears.
+
+        A request takes this event before an attempt, and passes it to :meth:`wait` if the attempt fails. So the request
+        also notices a worker that has appeared during the attempt.
+        """
         self.scraped_at = -math.inf
         """When the gateway's metrics were last read."""
         self._count: Callable[[], Mapping[str, int]] = dict
@@ -57,7 +61,8 @@ class WaitingRoom:
         waiting = +Counter(self._count())  # The unary plus drops the services with a count of 0.
         # While the gateway's own metrics show the requests, a node must not count them again. The services are still
         # listed, with 0, because an entry tells `UnseenDemand` that some requests are waiting.
-        return dict.fromkeys(waiting, 0) if time.monotonic() < self.scraped_at + _SCRAPED_FOR else waiting
+        is_being_scraped = time.monotonic() < self.scraped_at + _SCRAPED_FOR
+        return dict.fromkeys(waiting, 0) if is_being_scraped else waiting
 
     async def wait(self, arrival: asyncio.Event, seconds: float) -> None:
         """Wait until another attempt is worthwhile, but at most for so many seconds."""
