@@ -92,11 +92,13 @@ class Plan:
     """Whether the hosts get bytecode, which belongs to one minor version."""
 
     def places_of_data(self) -> list[str]:
-        """Return the directories that a host must share with the script in order to need no copies of mirrored files.
+        """Return the directories that decide whether a host needs copies of the files in ``mirror=``.
 
-        Each is checked separately, because any of them may be a mount point.
+        A host needs no copies if it *shares* all these directories with the script, as on a network file system. Each
+        directory is checked separately, because any of them may be a mount point.
         """
         paths = (Path(name) for name in (*self.project.mirrored, *self.project.followed))
+        # A path may be a file, or may not exist. Its closest existing directory then stands for it.
         nearest = [next(filter(os.path.isdir, (path, *path.parents))) for path in paths]
         # To prove that a host shares a directory, the script touches it (`keeper/sharing.py`), which needs the right to
         # write. So for a read-only directory, also check its first writable subdirectory.

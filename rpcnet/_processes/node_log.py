@@ -3,6 +3,14 @@
 Only worker processes import the application, so only they have its log format and its error reporter. The node gives
 each record a number, and a worker process confirms that number when it has logged the record (``logs.py``).
 
+The life of a diverted record:
+
+1. ``_divert``, a filter of the node's own handler, takes the record away from that handler.
+2. ``_add`` puts the record into ``_waiting``, and sends it to a worker process, if one is available.
+3. Normally, that process logs the record, and ``_confirm`` removes it from ``_waiting``.
+4. Until then, ``_watch`` resends the record if its process has ended or there was none. After ``CONFIRM_TIMEOUT``,
+   ``_watch`` *writes* the record, which means that it passes the record to the node's own handler after all.
+
 The rules of this file:
 
 * No record is sent until a worker process has said that the application has configured logging.
@@ -62,7 +70,7 @@ class NodeLog:
         """The unconfirmed records, by their number."""
         self._numbers = itertools.count(1)
         self._is_wanted = False
-        """Whether a worker process has offered to log the node's records."""
+        """Whether records are diverted. The first :meth:`_confirm` sets it, and :meth:`diverting` finally clears it."""
         self._is_watching = False
         """Whether the task of :meth:`_watch` is running."""
 
@@ -82,7 +90,10 @@ class NodeLog:
             self._waiting.clear()
 
     def _confirm(self, number: int) -> None:
-        """Take the confirmation of a record. The number 0 belongs to no record, and is the offer of a process."""
+        """Forget a record that a worker process has logged, and divert records from now on.
+
+        No record has the number 0. A process confirms that number to say that the application has configured logging.
+        """
         self._is_wanted = True
         self._waiting.pop(number, None)
 

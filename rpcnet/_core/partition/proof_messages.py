@@ -1,8 +1,11 @@
 """The questions and answers from which a node gets its proof (``prover.py``).
 
 With ``StaticQuorum`` and ``LeaseQuorum``, a node may only write while it has a *proof*: a recent time since which a
-quorum has answered it. The nodes whose answers count are its *witnesses*. With ``LeaseQuorum``, a witness that has
-failed but may still run is *lost*, and the *owner* is the node for which a side requests the outside lease.
+quorum has answered it. The nodes whose answers count are its *witnesses*. A node *presumes* a quorum, without a proof,
+while it alone is a quorum or a witness is too old to answer, and for a limited time afterwards.
+
+Two more terms belong to ``LeaseQuorum``. A witness is *lost* if it has been declared failed, but may still be running.
+The *owner* is the node in whose name one side of a partition requests the external lease.
 
 Nodes share no clock. So an answer repeats the time of its question, and gives all other times as ages. A *boot id*
 changes whenever a node starts, and so tells its processes apart.
@@ -12,10 +15,10 @@ Each message is one byte string in a membership datagram's section for user data
     ASK_PROOF  10 | sender 16, its boot id 8, its time 8, digest of its strategy 8, digest of its witnesses 8
     PROOF      11 | sender 16, its boot id 8, the asker's boot id 8, the asker's time 8, age of the proof 8,
                     has the same strategy 1, is a witness 1, is presuming 1, owner 16, age of its answer 8,
-                    named witnesses
-    named         | id 16, boot id 8, seconds since it was lost 4, is dead 1
+                    up to MAX_NAMED named witnesses
+                    each named witness: id 16, boot id 8, seconds since it was lost 4, is dead 1
 
-Nodes up to version 0.7 accept neither string, and are not asked.
+Nodes up to version 0.7 accept neither message, and are not asked.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from rpcnet._core.membership.message_reader import Reader
 from rpcnet._core.membership.messages import MessageError
 
 PROOF_KINDS = _ASK, _ANSWER = b"\x0a", b"\x0b"
-"""The first bytes of the two strings."""
+"""The first bytes of the two messages."""
 
 MAX_NAMED = 32
 """How many witnesses an answer names at most, so that it fits into a datagram."""

@@ -5,6 +5,14 @@ the results. ``_scatter.py`` makes one :class:`FunctionCall` for each item. That
 reports its end through a *mailbox*, the queue on which the reading thread sleeps. The *farm* tells the ``scatter`` how
 much work its workers can take.
 
+A cancellation reaches a function in three steps:
+
+1. Before the function's thread sleeps, in a call of the blocking client or in a backoff, it calls
+   ``FunctionCall._check``. That method remembers the mailbox on which the thread is about to sleep. This is the
+   thread's own mailbox, not the mailbox of the reading thread.
+2. ``FunctionCall.cancel`` marks the job as over, and wakes the thread through the remembered mailbox.
+3. The thread calls ``_check`` again, which now raises :class:`ScatterCancelled`.
+
 The rules of this file:
 
 * Each running item has a thread, with the context variables of the thread that reads the results.
@@ -117,8 +125,8 @@ class FunctionCall(Job):
         """Call the function, and repeat it after a transient error if its policy allows that."""
         current_farm.set(self._farm)  # the function's calls tell the farm which methods they use
         before_waiting.set(self._check)  # the function's calls check for a cancellation
-        # A handler's thread lets nested calls run while it waits for a call. This thread does not count towards the
-        # node's `max_threads`, so it must not inherit that behaviour from the reading thread.
+        # If the reading thread runs a handler, its `while_calling` lets nested calls run while that thread waits for a
+        # call. This thread does not count towards the node's `max_threads`, so it switches the inherited hook off.
         while_calling.set(nullcontext)
         for attempt in count(1):
             self._check(None)
