@@ -59,20 +59,34 @@ class Use:
 
     @property
     def holder(self) -> Entry | None:
-        """The value whose load has begun this use and has kept it open; None if there is none, or it still loads."""
+        """The value in ``loading``, from the end of its load until it is closed; None at any other time."""
         entry = self.loading
         return entry if entry is not None and entry.settled.is_set() and not entry.is_closed else None
 
 
 @attrs.define(eq=False)
 class Entry:
-    """A value, from the first call that wants it until it is closed."""
+    """A value, from the first call that wants it until it is closed.
+
+    The cache in ``loaded_values.py`` moves an entry through these states::
+
+        state      meaning                                 what marks the entry
+        waiting    it needs one of the cache's places      nothing yet
+        loading    its loading method runs                 the event `placed` is set
+        open       handlers can use the value              `is_open`; the event `settled` is set
+        paused     only its current uses continue          still `is_open`; `paused_for` is not empty
+        ending     it is being closed, or has failed       `is_ending` instead of `is_open`
+        closed     its place is free again                 `is_closed`; `is_ending` stays set
+
+    If a pause is given up, the entry is open again. If the load fails, the entry goes straight to ending.
+    """
 
     cache: EntryCache
     key: Hashable
     start: Callable[[], Any]
     """Calls the loading method with the arguments of this key."""
     uses: dict[Use, None] = attrs.field(factory=dict)
+    """The current uses, as an ordered set."""
     value: Any = None
     load_seconds: float = 0.0
     needs_collection: bool = False
@@ -124,16 +138,15 @@ class Entry:
 
 
 def choose_to_pause(entries: Iterable[Entry], count: int, now: float) -> list[Entry]:
-    """Return up to ``count`` open values that would soon be unused without new uses, and their holders."""
+    """Choose up to ``count`` values to pause, and return them together with their holders."""
     ranks: dict[Entry, tuple[bool, bool, float]] = {}
     for entry in entries:
         uses = entry.active_uses()
         has_turn = now < entry.turn_begun + max(entry.load_seconds, _SHORTEST_TURN)
         is_stuck = any(now - use.begun > max(2 * use.entry.longest_use, _SHORTEST_PATIENCE) for use in uses)
-        may_be_paused = entry.is_open and not (uses and has_turn) and not is_stuck
-        if may_be_paused:
-            # The lowest rank wins. Prefer unused values, then values that are already paused, then those with short
-            # uses.
-            ranks[entry] = bool(uses), not entry.paused_for, entry.longest_use
+        if not entry.is_open or (uses and has_turn) or is_stuck:
+            continue
+        # The lowest rank wins. Prefer unused values, then values that are already paused, then values with short uses.
+        ranks[entry] = bool(uses), not entry.paused_for, entry.longest_use
     chosen = sorted(ranks, key=ranks.__getitem__)[:count]
     return [member for entry in chosen for member in entry.with_holders()]

@@ -9,7 +9,7 @@ The rules of this file:
 * Datagrams, timers and cancellation still make the tasks of a paused node runnable, but the tasks run only when the
   node resumes. The node then finds all its timers overdue, and the datagrams of the meantime waiting in its socket.
 * A node may be paused for several reasons at once: by the test, by its lag, or because it was killed. It resumes when
-  no reason is left.
+  no reason is left. ``freeze`` adds a reason, and ``thaw`` removes it.
 * Lag is simulated by pausing a node again and again. Between two pauses, each task that has become runnable runs one
   step. That resembles an event loop in which every iteration takes as long as the pause.
 """
@@ -31,7 +31,7 @@ LAG = "lag"
 
 
 @attrs.define(eq=False)
-class _Stop:
+class _Pause:
     """The state of one paused node."""
 
     reasons: dict[str, None] = attrs.field(factory=dict)
@@ -45,7 +45,7 @@ class FreezableQueue(deque[Task]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._stops: dict[Task, _Stop] = {}
+        self._pauses: dict[Task, _Pause] = {}
         """The paused nodes, by their root tasks."""
 
     @classmethod
@@ -56,8 +56,13 @@ class FreezableQueue(deque[Task]):
         return queue
 
     def freeze(self, root: Task, reason: str = "") -> None:
-        """Pause a task and its descendants, from the next iteration of the scheduler on."""
-        self._stops.setdefault(root, _Stop()).reasons[reason] = None
+        """Pause a task and its descendants, from the next iteration of the scheduler on.
+
+        Args:
+            root: the root task of the node.
+            reason: the label by which :meth:`thaw` ends this pause. The default is that of ``SimulatedCluster.pause``.
+        """
+        self._pauses.setdefault(root, _Pause()).reasons[reason] = None
         # Some tasks of the node may be in the queue already. `append` holds those back, so append all tasks again.
         waiting = list(self)
         self.clear()
@@ -65,26 +70,31 @@ class FreezableQueue(deque[Task]):
             self.append(task)
 
     def thaw(self, root: Task, reason: str | None = "") -> None:
-        """Remove one reason for a pause, or all reasons for None. If no reason is left, the tasks resume."""
-        stop = self._stops.get(root)
-        if stop is None:
+        """Remove a reason for a pause. If no reason is left, the tasks resume.
+
+        Args:
+            root: the root task of the node.
+            reason: the label that was given to :meth:`freeze`, with the same default. None removes all reasons.
+        """
+        pause = self._pauses.get(root)
+        if pause is None:
             return
         if reason is None:
-            stop.reasons.clear()
+            pause.reasons.clear()
         else:
-            stop.reasons.pop(reason, None)
-        if not stop.reasons:
-            del self._stops[root]
-            self.extend(stop.kept_back)
+            pause.reasons.pop(reason, None)
+        if not pause.reasons:
+            del self._pauses[root]
+            self.extend(pause.kept_back)
 
     def append(self, task: Task) -> None:
         """Add a task that has become runnable, or hold it back if its node is paused. Trio calls this."""
-        stops = self._stops
+        pauses = self._pauses
         ancestor = task
-        # This walks up like `ancestry`, which would be too slow for every step of every task.
-        while stops and (nursery := ancestor.parent_nursery) is not None:
-            if ancestor in stops:
-                stops[ancestor].kept_back.append(task)
+        # Look for a paused root among the ancestors. The generator `ancestry` is too slow for every step of every task.
+        while pauses and (nursery := ancestor.parent_nursery) is not None:
+            if ancestor in pauses:
+                pauses[ancestor].kept_back.append(task)
                 return
             ancestor = nursery.parent_task
         super().append(task)

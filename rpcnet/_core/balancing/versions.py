@@ -60,13 +60,16 @@ class _KnownLimits:
     selections: BoundedDict[tuple[int, int], tuple[tuple[NodeInfo, ...], tuple[NodeInfo, ...]]] = attrs.field(
         factory=lambda: BoundedDict(_MAX_SELECTIONS)
     )
-    """By the identity of a tuple of nodes and the number of arguments: the tuple, and its compatible nodes."""
+    """Caches the results of ``compatible_nodes``, as ``(id(nodes), n_arguments): (nodes, compatible nodes)``.
+
+    The value includes ``nodes`` to keep that tuple alive, so that its id is not reused.
+    """
 
     def limit_of(self, node: NodeInfo, n_arguments: int) -> Limit | None:
         """Return the limit that rules out a call to a worker; None if there is none, or nothing is known."""
         boot_id, limit = self.limits.get(node.id, (-1, None))
-        # The limit ends when the worker restarts. An earlier boot id is no restart: a connection may have shown a later
-        # boot than the registry knows.
+        # The limit ends when the worker restarts, which makes `node.boot_id` greater than the recorded boot id. It can
+        # also be smaller, if a connection has reached a new process before gossip has. The limit then still applies.
         if limit is None or node.boot_id > boot_id:
             return None
         return None if n_arguments <= limit.most_arguments else limit
@@ -93,8 +96,8 @@ class Compatibility:
         if known is None:
             known = self.known[contract] = _KnownLimits()
         # Workers of one version have equal limits, which share one object.
-        same = next((earlier for _, earlier in known.limits.values() if earlier == limit), limit)
-        known.limits[node.id] = (max(boot_id, node.boot_id), same)
+        shared_limit = next((earlier for _, earlier in known.limits.values() if earlier == limit), limit)
+        known.limits[node.id] = (max(boot_id, node.boot_id), shared_limit)
         present = frozenset(here)
         if len(known.limits) > len(present):
             known.limits = {node_id: entry for node_id, entry in known.limits.items() if node_id in present}
@@ -103,16 +106,16 @@ class Compatibility:
     def compatible_nodes(
         self, contract: Contracted, n_arguments: int, nodes: tuple[NodeInfo, ...]
     ) -> tuple[NodeInfo, ...]:
-        """Return the workers that may handle a call; the same arguments return the same tuple."""
+        """Return the workers that may handle a call; repeated queries return the same tuple object."""
         known = self.known.get(contract)
         if known is None:
             return nodes
         key = (id(nodes), n_arguments)
-        selected = known.selections.get(key)
-        if selected is None or selected[0] is not nodes:
+        cached = known.selections.get(key)  # a pair: all nodes, and the compatible nodes
+        if cached is None or cached[0] is not nodes:
             compatible = tuple([node for node in nodes if known.limit_of(node, n_arguments) is None])
-            selected = known.selections[key] = (nodes, nodes if len(compatible) == len(nodes) else compatible)
-        return selected[1]
+            cached = known.selections[key] = (nodes, nodes if len(compatible) == len(nodes) else compatible)
+        return cached[1]
 
     def limits(self, contract: Contracted, n_arguments: int, nodes: Iterable[NodeInfo]) -> dict[str, Limit]:
         """Return which of these workers do not accept a call, by name, with their limits."""
@@ -146,6 +149,6 @@ def count_arguments(body: bytes) -> int:
     if body[0] == _JSON_HEAD:
         body = body[3:8]  # Skip that string. The head of the array has at most five bytes.
     # The low five bits are the length of the array, or say that the length follows in 1, 2 or 4 bytes.
-    short = body[0] & 0x1F
-    size = {24: 1, 25: 2, 26: 4}.get(short)
-    return short if size is None else int.from_bytes(body[1 : 1 + size], "big")
+    low_bits = body[0] & 0x1F
+    length_bytes = {24: 1, 25: 2, 26: 4}.get(low_bits)
+    return low_bits if length_bytes is None else int.from_bytes(body[1 : 1 + length_bytes], "big")

@@ -10,14 +10,23 @@ The rules of this file:
 * Nodes on one machine are overloaded together, and an overloaded node answers only after many short stalls. So if this
   node has been late repeatedly in the last minute or two, suspects get more time. Each second of lateness in total adds
   the usual time once more, up to four times the usual time.
-* When 32 or more nodes join within twenty seconds (a *mass join*), they probably share a busy machine. For the next
-  twenty seconds, the detector is *lenient*: silence means nothing, and other nodes are not asked to ping a silent
-  member, because that alone can keep the machine busy. For twenty seconds more, suspects have four times as much time.
-* Late ticks in those first twenty seconds are not announced. Every node would tell every other that it is degraded, and
-  a minute later that it has recovered, and that work would cause the next stalls.
-* A node that has just started, or found its first member, does not know yet whether it is part of a mass join. It holds
-  back its announcement until its event loop has run for three seconds, stalls not counted, but no longer than six.
 * A handler that blocks the loop is always announced immediately, and the node's own application hears of every stall.
+
+When 32 or more nodes join within twenty seconds (a *mass join*), they probably share a busy machine. Counted from the
+last of these joins:
+
+* For 20 seconds, the detector is *lenient*: silence means nothing. Other nodes are not asked to ping a silent member,
+  because that alone can keep the machine busy.
+* For the same 20 seconds, late ticks are not announced. Every node would tell every other that it is degraded, and a
+  minute later that it has recovered, and that work would cause the next stalls.
+* For 40 seconds, suspects have four times the usual time.
+
+A node that has just started, or found its first member, does not know yet whether it is part of a mass join. So it
+begins a *hold*, which postpones the announcement of late ticks:
+
+1. During the hold, the node only remembers its greatest lateness. If a mass join is detected, that lateness is dropped.
+2. The hold ends when the event loop has run for three seconds, stalls not counted, or after six seconds in total.
+3. The next tick announces the remembered lateness.
 """
 
 from __future__ import annotations
@@ -45,10 +54,12 @@ class OverloadMonitor:
         self._announced = StallMonitor(now)
         """Only the stalls that other nodes are told about."""
         self._held = 0.0
-        """The greatest lateness whose announcement is being held back."""
+        """The greatest lateness that has yet to be announced. Between ticks, it is 0 except during a hold."""
         self._n_arrivals = 0
+        """How many nodes have joined since ``_arrivals_from``."""
         self._arrivals_from = now
         self._mass_join_at = -math.inf
+        """The time of the last join that was part of a mass join; minus infinity if there was none."""
         self.hold_stalls(now)
 
     @property
@@ -77,9 +88,9 @@ class OverloadMonitor:
             self._mass_join_at = now
 
     def hold_stalls(self, now: float) -> None:
-        """Announce no late ticks until it is clear whether many nodes are joining."""
-        self._hold_until = now + _HOLD_FOR
-        self._hold_limit = now + _LONGEST_HOLD
+        """Begin a hold: announce no late ticks until it is clear whether many nodes are joining."""
+        self._hold_until = now + _HOLD_FOR  # Each late tick postpones this end of the hold.
+        self._hold_limit = now + _LONGEST_HOLD  # This end is never postponed.
 
     def record_handler(self, handler: str | None, seconds: float, now: float) -> None:
         """Record which handler blocked the loop just now, and for how long."""
@@ -92,9 +103,10 @@ class OverloadMonitor:
         # A tick that was due during a mass join is not announced. The mass join also explains the lateness that was
         # held back so far, so that lateness is dropped too.
         self._held = 0.0 if due < self.lenient_until else max(self._held, lateness)
-        if due < self._hold_until and now <= self._hold_limit:
+        is_holding = due < self._hold_until and now <= self._hold_limit
+        if is_holding:
             self._hold_until += lateness  # Only the time in which the loop runs counts.
-            self._announced.observe(0.0, now)
+            self._announced.observe(0.0, now)  # To other nodes, this tick was punctual.
         else:
             self._announced.observe(self._held, now)
             self._held = 0.0

@@ -53,7 +53,7 @@ class Modules:
     def __init__(self) -> None:
         self._started = time.time()
         self._loaded = {name: (_variables(name).get("__spec__"), self._started) for name in list(sys.modules)}
-        """For each module: its spec, which ``importlib.reload`` replaces, and the time since which it is known."""
+        """For each module: the spec that it had when it was first seen here, and the time of that."""
         self._uses: dict[object, _Uses] = {}
         """Caches the search for each combination of imported objects and code."""
 
@@ -77,21 +77,30 @@ class Modules:
         return reloaded, changed
 
     def _is_reloaded(self, name: str) -> bool:
-        """Return whether a module was reloaded, and its file was modified after the module became known here."""
+        """Return whether a module was reloaded, and its file was modified after the module was first seen here."""
         variables = _variables(name)
-        spec, since = self._loaded.setdefault(name, (variables.get("__spec__"), time.time()))
-        # A reload replaces the spec. IPython's autoreload may replace the code of functions without that, so if it is
-        # in use, every edited file counts.
-        if spec is not variables.get("__spec__") or "IPython.extensions.autoreload" in sys.modules:
+        first_spec, first_seen_at = self._loaded.setdefault(name, (variables.get("__spec__"), time.time()))
+        has_new_spec = first_spec is not variables.get("__spec__")  # `importlib.reload` replaces the spec.
+        # IPython's autoreload may replace the code of functions and keep the spec. With it, every edited file counts.
+        if has_new_spec or "IPython.extensions.autoreload" in sys.modules:
             with suppress(OSError, KeyError):
-                return Path(variables["__file__"]).stat().st_mtime > since
+                return Path(variables["__file__"]).stat().st_mtime > first_seen_at
         return False
 
 
 class _Uses:
     """One search for the program's modules and variables that a task may use. The constructor does the search.
 
-    Afterwards, ``modules`` has the names of those modules, and ``settings`` the variables that have a literal default.
+    The search starts at the objects that the task imports, and never enters a library or the script::
+
+        from                to
+        a module            those of its variables whose names the code uses
+        a function          its module, with the names that this function uses; also the function that it wraps
+        a class             its bases and its members
+        any other object    its class
+
+    Afterwards, ``modules`` has the names of the modules that were reached. ``settings`` has the variables that were
+    reached, if they have a literal default.
 
     Args:
         start: the modules, functions and classes that the task imports.
@@ -107,13 +116,13 @@ class _Uses:
         # The objects that have yet to be searched, each with the names that are followed in it.
         unread = [(imported, frozenset(names)) for imported in self._start]
         while unread and len(seen) < _MAX_SEARCHED:
-            value, used = unread.pop()
+            value, used_names = unread.pop()
             # A module is searched again for each new set of names. Any other object is searched only once.
-            key = id(value), used if type(value) is ModuleType else None
+            key = (id(value), used_names if type(value) is ModuleType else None)
             if key not in seen and (module := _own_module(value)):
                 seen[key] = value
                 self.modules.add(module)
-                unread += self._inside(value, module, used)
+                unread += self._inside(value, module, used_names)
         literals = {module: _literals(_variables(module)["__file__"]) for module in self.modules}
         self.settings = [
             Setting(module, name, literals[module][name])
@@ -152,6 +161,7 @@ def _variables(module: str) -> dict[str, Any]:
 def _own_module(value: Any) -> str | None:
     """Return the name of the module that an object comes from; None if that is the script or a library."""
     kind = type(value)
+    # Functions and classes name their module themselves. Any other object belongs to the module of its class.
     has_module = kind in (FunctionType, CachedFunction) or issubclass(kind, type)
     if kind is ModuleType:
         name = vars(value).get("__name__")
@@ -175,4 +185,5 @@ def _literals(file: str) -> dict[str, object]:
                     if (statement.end_lineno or 0) - statement.lineno < _MAX_LITERAL_LINES:
                         value = ast.literal_eval(statement.value)
                         defaults |= {target.id: value for target in targets if isinstance(target, ast.Name)}
+    # Leave out caches that start empty; see `_CACHE`.
     return {name: value for name, value in defaults.items() if not (value == {} and _CACHE.search(name))}
