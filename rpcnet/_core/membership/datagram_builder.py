@@ -11,8 +11,8 @@ The rules of this file:
 * The head comes first, then news, then refreshes and loads. Refreshes and loads are only added to pings and their
   answers. A datagram never has more than ``MAX_PAYLOAD_BYTES``.
 * Waiting user data is entitled to a quarter of every datagram, so that news cannot starve it. If the next string is
-  larger than a quarter, the unused quarters accumulate until the string fits into one of the next datagrams. While no
-  news waits, user data may use all the room.
+  larger than a quarter, the unused quarters accumulate as a *claim*, until the string fits into one of the next
+  datagrams. While no news waits, user data may use all the room.
 * If more user data waits than fits into its share, a gossip round sends it in separate datagrams, a bounded number per
   receiver. So events spread as fast as they are published, and do not delay news.
 """
@@ -90,7 +90,7 @@ class DatagramBuilder:
         first: Sequence[Update] = (),
         private: Sequence[bytes] = (),
     ) -> SendDatagram:
-        """Build a datagram.
+        """Build a datagram, and return the effect that sends it.
 
         Args:
             address: the receiver.
@@ -119,7 +119,8 @@ class DatagramBuilder:
             news = self._queue.take(room, self._roster.n_present, about, now=now, without=included)
             room -= sum(map(len, news))
             updates += news
-        if not isinstance(head, (ShortPing, ShortAck, Ping, Ack)):
+        is_ping_or_ack = isinstance(head, (ShortPing, ShortAck, Ping, Ack))
+        if not is_ping_or_ack:
             return SendDatagram(address, encode_datagram(start, updates, (), [*private, *user]))
         refreshes = self._refreshes.take(room, now)
         # The loads travel as one further string among the user data, so they need room for its length.
@@ -147,7 +148,7 @@ class DatagramBuilder:
         """Pack strings of user data for one node into as few datagrams as possible, without anything else."""
         start = encode_head(None)
         sent = list[SendDatagram]()
-        together: list[bytes] = []
+        together: list[bytes] = []  # The strings of the datagram that is being filled.
         room = budget = MAX_PAYLOAD_BYTES - len(start) - _COUNTS
         for text in texts:
             if len(text) + _LENGTH_BYTES > room:
