@@ -114,8 +114,8 @@ def is_bulky(body: bytes | bytearray | ReceivedParts | Parts) -> bool:
         return True
     # A long message may have one of the classes of `typed_arrays.py`, which keep its memory in place to avoid copies.
     if isinstance(body, Parts):  # It was encoded in this process, in several pieces of memory.
-        further_values = itertools.islice(heads(body), _FEW_VALUES, None)  # `heads` yields one tuple for each value.
-        return any(further_values)
+        # `heads` yields one tuple for each value. Skip the first few, and see whether any value remains.
+        return any(itertools.islice(heads(body), _FEW_VALUES, None))
     if isinstance(body, ReceivedParts):  # It is still in the pieces in which it has arrived.
         # A message that is a single string has only one value, so it need not be joined for counting.
         return not body.is_one_string and is_bulky(body.joined())
