@@ -3,17 +3,24 @@
 Decoding may run *validators*: constructors, checks and converters that the application has written for its types. So it
 matters when and in which thread the arguments are decoded. Normally the event loop does it, just before the handler.
 
+A service may have a *home*, the only thread in which it runs. If that is the main thread, the event loop moves to
+another thread. The first line that applies says where arguments are decoded:
+
+1. *Bulky* arguments, which have very many objects: in a thread.
+2. Arguments with validators, if :func:`home_of_validators` has chosen the main thread, and no handler occupies that
+   thread: in the main thread.
+3. All other arguments: in the event loop.
+
 The rules of this file:
 
 * Decoding comes after all middleware, unless the middleware asks for the arguments itself. So a caller whom the
   middleware refuses cannot make validators run.
-* Validators may use objects that their module has created in the main thread, and that only work there. That is no
-  problem while the event loop runs in the main thread. But a service may get the main thread as its *home*, the only
-  thread in which it runs. The event loop then moves to another thread, and has the main thread decode the arguments.
+* Validators may use objects that their module has created in the main thread, and that only work there. So an event
+  loop that has moved to another thread has the main thread decode the arguments.
 * Validators may also share objects with each other, and should not be split between two threads. So if the services
   have any validator that cannot run in the main thread, the event loop decodes all arguments itself.
-* Two cases override that choice, because the event loop must not be blocked. If the main thread is busy with a handler,
-  the event loop decodes the arguments. And *bulky* arguments, which have very many objects, are decoded in a thread.
+* The event loop must not be blocked, whatever the validators need. So it neither waits for a busy main thread, nor
+  decodes bulky arguments.
 * Invalid arguments are reported in the same way wherever they are found; see :func:`note_undecodable`.
 """
 
@@ -73,7 +80,7 @@ def home_of_validators(services: Sequence[object], home_of: Callable[[object], H
         elsewhere = [method.requests for method in methods if method.requests is not None]
         if home is not None and home.is_main:
             main = home
-        else:
+        else:  # The service runs in other threads, so its parameters count too.
             elsewhere += [parameter.annotation for method in methods for parameter in method.parameters]
         if _may_run_code(elsewhere):
             return None

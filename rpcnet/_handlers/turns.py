@@ -7,6 +7,12 @@ other nodes check that it is alive.
 A *step* of a handler is the code between two of its suspensions. When a step has been long, the next step of the same
 method first pauses for a few iterations of the scheduler, in which the port is read. Such handlers wait for each other
 in the order in which they woke. Methods without long steps never wait.
+
+``running.py`` runs the steps, and uses :class:`Turns` in this order:
+
+1. After a long step, ``on_long_step`` adds the kind of that step to ``steps``, and asks for a pause.
+2. Before a step whose kind is in ``steps``, the handler calls ``wait``, which queues it and makes that pause.
+3. If ``wait`` finds neither a request for a pause nor a queue, the long steps have stopped. It then empties ``steps``.
 """
 
 from __future__ import annotations

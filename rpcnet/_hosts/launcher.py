@@ -7,6 +7,8 @@ three steps, and all input goes through the command's stdin::
     shell_input     makes that shell find Python, which prints the greeting
     keeper_source   is the program that this Python then reads and runs
 
+``command_of`` returns the arguments of the command. The other two functions return the input.
+
 The rules of this file:
 
 * The only argument that is appended to a command is a shell, which reads the rest from its input. So nothing needs
@@ -145,8 +147,8 @@ def keeper_source() -> bytes:
 def with_remedy(host: Host, problem: str, output: str) -> str:
     """Return why Python has not started on a host, with the last output of the command, and what to do."""
     # Each remedy is a template, whose `{name}` and `{command}` are filled in below.
-    usual = f"check that `{'ssh {name}' if uses_ssh(host) else '{command}'} python3 -V` works without a prompt"
-    remedy = next((remedy for sign, remedy in _REMEDIES.items() if sign in output), usual)
+    general_remedy = f"check that `{'ssh {name}' if uses_ssh(host) else '{command}'} python3 -V` works without a prompt"
+    remedy = next((remedy for sign, remedy in _REMEDIES.items() if sign in output), general_remedy)
     # The arguments are not shown, because they may have a credential. Without a command, the advice is `env python3`.
     program, *arguments = host.command or ["env"]
     command = shlex.quote(program) + (" ..." if arguments else "")

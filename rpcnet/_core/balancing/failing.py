@@ -40,7 +40,7 @@ _MAX_PER_CALLER = 2
 _MAX_RUN = 20  # A run of this length is announced however often the method has failed before.
 _LEAST_SHARE = 0.02  # Even a method that has never failed is assumed to fail in this share of its calls.
 _BY_CHANCE = 1e-6  # A run is announced if it is less probable than this.
-_KEPT = 0.95  # The weight that the average share of failures keeps with each call.
+_KEPT = 0.95  # With each call, the moving average of the share of failures keeps this much of its old value.
 _TRIAL_GAP = 2.0
 """A failure that comes after this many seconds without any failure is taken to be a client's trial."""
 _LIFETIME = 45.0  # An announcement is withdrawn after this many seconds without a failure.
@@ -84,9 +84,9 @@ class FailingMethods:
     def succeeded(self, method: int) -> bool:
         """Count a success of a watched method; return whether ``announced`` has changed."""
         failures = self.watched[method]
-        # Add the failures of the run that ends here, and then this success, to the moving average. Each failure
-        # multiplies the share of successes by ``_KEPT``, and a success does the same to the share of failures.
+        # Add the run that ends here to the moving average. Each of its failures shrinks the share of successes.
         share_of_successes = (1 - failures.share) * _KEPT ** failures.run.total()
+        # Then add this success, which shrinks the share of failures.
         failures.share = (1 - share_of_successes) * _KEPT
         failures.run.clear()
         if failures.share < _LEAST_SHARE / 10:
@@ -100,16 +100,16 @@ class FailingMethods:
         previous_failure_at = failures.latest
         failures.latest = now
         if method in self.announced:
-            is_news = now >= previous_failure_at + _TRIAL_GAP  # A client's trial has failed.
+            needs_new_number = now >= previous_failure_at + _TRIAL_GAP  # A client's trial has failed.
         else:
             run[caller] = min(run[caller] + 1, _MAX_PER_CALLER)
             # The probability of this run, if each call failed independently at the method's usual rate.
             is_unlikely = max(failures.share, _LEAST_SHARE) ** run.total() < _BY_CHANCE
-            is_news = len(run) >= _MIN_CALLERS and (is_unlikely or run.total() >= _MAX_RUN)
-        if is_news:
+            needs_new_number = len(run) >= _MIN_CALLERS and (is_unlikely or run.total() >= _MAX_RUN)
+        if needs_new_number:
             self._serial = self._serial % 999 + 1
             self.announced[method] = self._serial
-        return is_news
+        return needs_new_number
 
     def expire(self, now: float) -> float:
         """Withdraw the announcements that no recent failure has confirmed; return when the next one expires."""
@@ -136,11 +136,12 @@ class Announcements:
             before = self._numbers.pop(node.id, None)
             if number is not None:
                 self._numbers[node.id] = number
+            # None means that the node does not announce this method.
             if number == before:
                 continue
-            if number is not None:
+            if number is not None:  # The announcement is new, or the trial of a client has failed.
                 # The square root makes short pauses rare, so that few of many clients try the node at the same time.
                 pause = _MIN_PAUSE + (_REPEATABLE_SPREAD if is_repeatable else _SPREAD) * math.sqrt(self._rng.random())
                 self._ejections.add(Ejection(node, self._method, Reason.ANNOUNCED, now, pause, is_repeatable))
-            elif (ejection := self._ejections.get(node, self._method)) is not None:
+            elif (ejection := self._ejections.get(node, self._method)) is not None:  # It has been withdrawn.
                 self._ejections.restore(ejection, now)

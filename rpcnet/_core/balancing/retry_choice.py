@@ -9,7 +9,9 @@ that place is busy.
 
 * A place's *run* is its failures since its latest success. The place is *healthy* if there are none, and otherwise
   *failing*. A failing place *hangs* if its latest failure was a timeout.
-* ``may_have_worked_at`` is when a failing place began its last good job. For a healthy place it is infinite.
+* ``worked`` is the time at which the place began its latest good job, and ``run.since`` is the time at which it began
+  the first failed job of its run. ``may_have_worked_at`` is like ``worked``, but accepts weaker evidence of a good job.
+  For a healthy place it is infinite.
 * A place is *proven broken* if a job that failed there has then succeeded elsewhere. The proof stays when the place is
   healthy again, until its next run begins. A job that fails elsewhere too is a *bad input*. A place *may be innocent*
   if it neither hangs nor is proven broken.
@@ -90,9 +92,13 @@ class RetryChoice:
     def _rank(self, place: PlaceRecord) -> tuple[bool, float, int]:
         """Return how safe a place is, as a sort key in which greater is safer.
 
-        Healthy places come first, then failing places by how recently they have worked, and hung places last. The
-        *merit* breaks ties. Among failing places, it favours short runs. Among healthy places, for a job that has
-        already failed twice, it favours the places that have had a success.
+        The order, from the safest place down:
+
+        1. Healthy places. If the job has already failed twice, the places that have had a success come first.
+        2. Failing places, by how recently they have worked. In a tie, a place with a short run comes first.
+        3. Hung places, in the same order as failing places.
+
+        ``merit`` breaks the ties within each group.
         """
         if not place.is_healthy:
             merit = 1 if place.run.length <= FEW_FAILURES else 0
@@ -126,11 +132,11 @@ class RetryChoice:
         # A failure counts as slow if it took at least half as long as an average job.
         failures_are_slow = 2 * self.fails_after >= (self.job_seconds or inf)
         if failures_are_slow:
+            # If the best place is healthy, this time is infinite, so that no place is added below.
+            best_worked_at = max([place.may_have_worked_at for place in awaited])
             # If the best place is failing too, it alone would need a long time for all these slow retries. So also use
             # the places that have worked, and only began to fail after the best place had started its last good job.
-            # If the best place is healthy, `last_worked_at` is infinite, and no place is added.
-            last_worked_at = max([place.may_have_worked_at for place in awaited])
-            choices += [place for place in awaited if place.has_worked and place.run.since > last_worked_at]
+            choices += [place for place in awaited if place.has_worked and place.run.since > best_worked_at]
         return choices
 
     def _seems_unlucky(self, place: PlaceRecord) -> bool:
@@ -141,20 +147,21 @@ class RetryChoice:
 
     def _probes(self, places: list[PlaceRecord], awaited: Collection[PlaceRecord]) -> list[PlaceRecord]:
         """Return the places that are worth a spare attempt, because they have been repaired, or may have been."""
-        # The places that have failed a good job: in their latest run, or as proven while this job was waiting.
-        blamed = {place for place in places if place.is_proven_broken or place.proven_at > self.waits_since}
+        # A *culprit* has failed a good job. Either that job was in its latest run, or the proof has come while this job
+        # was waiting.
+        culprits = {place for place in places if place.is_proven_broken or place.proven_at > self.waits_since}
         idle = [place for place in places if not self.is_busy(place)]
 
         # Places that were broken and work again, and idle places whose failures may have been bad inputs.
-        probed = [place for place in places if place in blamed and place.is_healthy]
+        probed = [place for place in places if place in culprits and place.is_healthy]
         probed += [place for place in idle if place in awaited and self._may_have_had_bad_inputs(place)]
 
         # Failing places that have rested for a while, if they have enough slots to be worth the risk. The job only
-        # returns to a place that it has tried if that place is blamed, because the job itself may then be a good one.
+        # returns to a place that it has tried if that place is a culprit, because the job itself may then be good.
         usual = self.job_seconds or 0.0
         rested = [place for place in idle if self.now >= place.rested_at(usual, is_urgent=self.is_urgent)]
         if rested and sum(map(self.slots_of, rested)) > _NEGLIGIBLE_SHARE * sum(map(self.slots_of, places)):
-            probed += [place for place in rested if place in blamed or place in awaited]
+            probed += [place for place in rested if place in culprits or place in awaited]
         return probed
 
     def _may_have_had_bad_inputs(self, place: PlaceRecord) -> bool:

@@ -39,10 +39,7 @@ _LONG = 5000
 """Loops over more values than this let other threads run; see ``paced`` in ``bulky.py``."""
 _NO_TEXT = frozenset({type(None), bool, int, float, bytes})
 _NO_STEP = (-1, ("", 0))
-"""Takes the place of a step after the last one, so that no further string gets a zone.
-
-A string gets a zone when counting down reaches -1. This count starts at -1, so the next string takes it to -2.
-"""
+"""Takes the place of a step after the last one, so that no further string gets a zone; see :class:`_Marker`."""
 
 
 class ZonedText(str):
@@ -86,7 +83,7 @@ def with_zones(body: bytes, packed: Any) -> bytes:
     steps: list[int] = []
 
     def add(text: ZonedText, skipped: int) -> int:
-        """Add the step for a datetime, and return the new number of skipped strings."""
+        """Add the step for a datetime. Return 0, because the count of skipped strings starts again after a step."""
         steps.extend((skipped, zones.setdefault(text.zone, len(zones))))
         return 0
 
@@ -111,7 +108,14 @@ def with_zones(body: bytes, packed: Any) -> bytes:
 
 
 class _Marker:
-    """Replaces each text string that a step leads to by a :class:`ZonedText`, in place."""
+    """Applies the steps of a trailer: replaces the text of each datetime with a zone by a :class:`ZonedText`, in place.
+
+    Each string lowers ``_left`` by one. The string that lowers it to exactly -1 gets the zone of the current step::
+
+        step          `_left` at first    after each string
+        skip 2        2                   1, 0, -1: the third string gets the zone, and the next step begins
+        `_NO_STEP`    -1                  -2, -3, ...: no string gets a zone
+    """
 
     def __init__(self, steps: Iterator[tuple[int, Zone]]) -> None:
         self._steps = steps
@@ -126,7 +130,7 @@ class _Marker:
         return text
 
     def mark(self, container: Any) -> None:
-        """Count down through the strings of a container at every depth. A step ends when the count reaches -1."""
+        """Count down through the strings of a container at every depth, and give zones to the strings of the steps."""
         new_keys = {}
         pairs = container.items() if type(container) is dict else enumerate(container)
         for key, value in pairs if len(container) <= _LONG else paced(pairs):

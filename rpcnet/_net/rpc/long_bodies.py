@@ -78,14 +78,19 @@ class LongBodies:
             limit: the send queue's current limit of unacknowledged bytes, which grows with the bytes in flight. It
                 replaces the watermark if it is higher.
         """
-        # Leave this turn to the shorter messages, but only if some bytes are unacknowledged. Otherwise there may be no
-        # further acknowledgement to call this method again.
+        # There are three cases:
+        #
+        #     others wait    had the last turn    the long messages
+        #     no             either               leave one piece of room, so that a short message need not wait
+        #     yes            no                   use all the room
+        #     yes            yes                  skip this turn
+        #
+        # A turn is only skipped while some bytes are unacknowledged. Otherwise there may be no further acknowledgement
+        # to call this method again.
         if others_wait and self._had_turn and link.buffered_bytes:
             self._had_turn = False
             return
         self._had_turn = True
-        # Normally, stay below the limit, so that a short message can be sent without waiting. If other senders wait
-        # already, this is the turn of the long messages, which may use all the room.
         most_buffered = max(self._watermark, limit) - (0 if others_wait else self._piece)
         while self._waiting and link.buffered_bytes <= most_buffered:
             stream_id, (pieces, _) = next(iter(self._waiting.items()))

@@ -4,6 +4,12 @@ That happens, for example, if a program calls ``map`` only for the files that it
 
 The user's program (the *script*) may still read its futures after the executor's ``with`` block. So the shutdown only
 reports failures whose future or iterator no longer exists. The end of the program reports the rest.
+
+The failures of one future or ``map`` wait in ``UnreadFailures._open``, until a *sweep* finds one of these cases:
+
+* The script has read an error. The failures are forgotten.
+* The future or iterator has been freed, or the program is ending. The failures are added to ``_machines`` and
+  ``_first``, from which the next ``report`` makes its warning.
 """
 
 from __future__ import annotations
@@ -59,7 +65,7 @@ class UnreadFailures:
     def add(self, failures: Failures, machine: str, summary: str, count: int = 1) -> None:
         """Note failed tasks."""
         with self._lock:
-            if not failures.machines:
+            if not failures.machines:  # `machines` is empty at first, and again after a sweep has counted them.
                 failures.first = summary[:_MAX_TEXT]
                 self._open.append(failures)
             failures.machines[machine] = failures.machines.get(machine, 0) + count
