@@ -1,8 +1,14 @@
 """A replacement for ``asyncio.timeout`` whose deadline rpcnet can read, and so can send with the calls in the block.
 
 Most calls end long before their timeout, and setting a timer in the loop is a large part of the cost of a call. So all
-timeouts that begin within ``_ARM_AFTER`` seconds form a *group* that shares one timer. When that timer fires, the
-timeouts that are still open are *armed*: each gets a timer of its own. A call that takes 1 ms never needs one.
+timeouts that begin within ``_ARM_AFTER`` seconds form a *group* that shares one timer. A timeout has these steps:
+
+1. It is entered, and joins the current group of its thread. If there is no such group, the timeout starts a new group.
+2. The group's timer fires. Each timeout that is still open is *armed*: it gets a timer of its own, for its deadline. A
+   timeout of at most ``_ARM_AFTER`` seconds cannot wait for this step, so it joins no group and is armed in step 1.
+3. Its own timer fires, sets ``has_expired`` and cancels the task. ``__aexit__`` turns that into ``TimeoutError``.
+
+The block may end after any step. A call that takes 1 ms usually ends after step 1, and never needs its own timer.
 """
 
 from __future__ import annotations
@@ -73,18 +79,19 @@ class _Timeout(AsyncContextDecorator):
         self._until = until = loop.time() + self._delay
         self._outer = outer = deadlines.get(task)  # the deadline of an enclosing block, which `__aexit__` restores
         deadlines[task] = until if outer is None or until < outer else outer
-        # Join the current group, unless its timer could come too late for this timeout.
+        # Join the current group, unless its timer could fire too late for this timeout.
         if self._delay <= _ARM_AFTER:
             self.arm(task)
         else:
-            self._group = _unarmed.group if _unarmed.loop is loop else _unarmed.begin(loop)
+            self._group = _current.group if _current.loop is loop else _current.begin(loop)
             self._group[self] = task
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         task = self._task
-        self._task = None  # a task keeps its error, whose traceback may lead here
+        # Avoid a reference cycle: a task keeps its error, whose traceback may lead to this object and to this frame.
+        self._task = None
         if self._outer is None:
             deadlines.pop(task, None)
         else:
@@ -96,7 +103,7 @@ class _Timeout(AsyncContextDecorator):
         # As in `asyncio.timeout`, the cancellation only becomes a TimeoutError if nobody else has cancelled the task.
         is_only_reason = self.has_expired and task is not None and task.uncancel() <= self._cancelling
         if is_only_reason and isinstance(error, asyncio.CancelledError):
-            del task
+            del task  # the same reference cycle
             raise TimeoutError from error
 
     def arm(self, task: asyncio.Task[Any]) -> None:
@@ -108,12 +115,13 @@ class _Timeout(AsyncContextDecorator):
         task.cancel()
 
 
-class _Unarmed(threading.local):
-    """The timeouts that share the latest timer of this thread."""
+class _CurrentGroup(threading.local):
+    """The group that new timeouts of this thread join."""
 
     loop: asyncio.AbstractEventLoop | None = None
     """The loop of the group that new timeouts can join; None if there is no such group."""
     group: dict[_Timeout, asyncio.Task[Any]]
+    """The open timeouts of the latest group, each with its task."""
 
     def begin(self, loop: asyncio.AbstractEventLoop) -> dict[_Timeout, asyncio.Task[Any]]:
         """Start a new group, and return it."""
@@ -126,9 +134,9 @@ class _Unarmed(threading.local):
     def _arm(self, group: dict[_Timeout, asyncio.Task[Any]]) -> None:
         """Close a group to new timeouts, and arm its timeouts that are still open."""
         if group is getattr(self, "group", None):
-            self.loop = None
+            self.loop = None  # The next timeout starts a new group.
         for block, task in group.items():
             block.arm(task)
 
 
-_unarmed = _Unarmed()
+_current = _CurrentGroup()

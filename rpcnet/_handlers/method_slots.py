@@ -5,8 +5,13 @@ That is the least of four limits: the method's ``concurrency``, ``max_threads``,
 For example, ``concurrency=2`` in 4 processes gives 8 slots, or 5 if ``method_limits`` allows only 5 calls.
 
 ``SlotKeeper`` and its *scheduler* use the results to offer free slots to callers. Calls normally wait for such an offer
-at their callers, whereas a *held* call waits at this node. In this file, ``room`` is the number of further calls that
-the limits applied so far would allow.
+at their callers, whereas a *held* call waits at this node.
+
+The free slots are computed in steps. ``room`` is the number of further calls that the steps so far allow:
+
+1. The argument ``room`` starts as what ``max_running_handlers`` allows.
+2. If the whole service has a ``concurrency``, :meth:`ServiceSlots.allowed` may lower that number.
+3. ``_free`` lowers it to what the threads, the method's ``concurrency``, ``method_limits`` and ``vacant`` allow.
 
 ``ActiveCalls`` asks :meth:`MethodSlots.free` whether an arriving call can start immediately. The scheduler needs more
 numbers, and gets them from :meth:`MethodSlots.capacity`.
@@ -50,9 +55,12 @@ Usage = tuple[int, int, int, int, int | None]
 
 0. ``processes``: how many processes take calls.
 1. ``threads``: the calls that have a thread in those processes, or wait for one.
-2. ``correction``: by how much the calls that the processes can hold now differ from ``concurrency * processes``. It
-   rises for each call that counts as running but uses no slot, such as a call that is queued for the process of its
-   key. It falls for each free slot that cannot be used, as in a process that is paused because its calls keep failing.
+2. ``correction``: makes ``concurrency * processes + correction - running`` the number of further calls that the
+   method's ``concurrency`` allows. It has two parts:
+
+   * +1 for each call that counts as running but uses no slot, such as a call that is queued for the process of its key.
+   * -1 for each free slot that cannot be used, as in a process that is paused because its calls keep failing.
+
 3. ``service_correction``: the same, for the ``concurrency`` of the whole service.
 4. ``vacant``: the processes without a call, if each call needs a process of its own; otherwise None.
 """
@@ -91,10 +99,13 @@ class MethodSlots:
         if self.concurrency is not None or self.limits:
             kind = SlotKind.LIMIT if self.concurrency is None else SlotKind.CONCURRENCY
             return SlotRule(kind, slots, timeout)
-        # Only the node's general limits apply. Announce no slots if the node's queue is short in time or in length: the
-        # application then wants calls to be refused, and a queue at the caller would undo that.
-        is_short = timeout < PATIENT_AFTER or config.max_waiting_calls < config.max_calls_per_connection
-        if is_short or slots >= config.max_calls_per_connection:  # in the second case, the connection is the limit
+
+        # Only the node's general limits apply. If the node's queue has a short timeout or few places, the application
+        # wants calls to be refused. Announced slots would undo that, because the calls would wait at their callers.
+        is_queue_short = timeout < PATIENT_AFTER or config.max_waiting_calls < config.max_calls_per_connection
+        if is_queue_short:
+            return None
+        if slots >= config.max_calls_per_connection:  # A connection reaches its own limit before it fills the slots.
             return None
         return SlotRule(SlotKind.SHARED, slots, timeout)
 
@@ -176,5 +187,6 @@ class ServiceSlots:
 
     def allowed(self, usage: Usage) -> int:
         """Return how many calls could start now as far as ``concurrency`` is concerned, given any method's usage."""
-        processes, _, _, correction, _ = usage
-        return self.concurrency * processes + correction - sum([slots.running for slots in self.methods.values()])
+        processes, _, _, service_correction, _ = usage
+        places = self.concurrency * processes + service_correction
+        return places - sum([slots.running for slots in self.methods.values()])

@@ -52,12 +52,12 @@ def editable_modules() -> list[str]:
 
 def differences(theirs: Mapping[str, object], imported: Collection[str]) -> list[str]:
     """Describe each imported distribution whose version differs on a host, given the host's versions by name."""
-    # The script's version of each distribution that the host has in another version.
-    others = {name: ours for name, ours in installed_versions().items() if theirs.get(name, ours) != ours}
-    installed = distributions() if others else {}
+    # The script's version of each distribution that the host has in another version. A missing one does not count.
+    differing = {name: ours for name, ours in installed_versions().items() if theirs.get(name, ours) != ours}
+    installed = distributions() if differing else {}
     return [
         f"{name} {on_one_line(str(theirs[name])[:40])} instead of {ours}"
-        for name, ours in sorted(others.items())
+        for name, ours in sorted(differing.items())
         if name in installed
         and not installed[name].modules.isdisjoint(imported)
         and not installed[name].is_copied
@@ -76,9 +76,12 @@ def installation(own_files: Iterable[Path], added: Iterable[str] = ()) -> Instal
     installed = distributions()
     modules = imported_names().union(*map(_named_in, own_files))
     used = [name for name, package in installed.items() if package.is_copied or not package.modules.isdisjoint(modules)]
-    # If rpcnet is only a directory on sys.path, no metadata names what it imports later.
+    # `Closure` adds all that these distributions require, and explains the fields of the result below.
+    # rpcnet imports some dependencies only later. They are named here, because rpcnet has no metadata that lists them
+    # if it is only a directory on `sys.path`.
     closure = Closure(installed, [*used, "trio", "aioquic", "cbor2", "pathspec"], added)
-    # The host gets the script's own rpcnet, so another rpcnet needs another environment there.
+
+    # The host gets a copy of the script's rpcnet. If any of these files changes, the host needs a new environment.
     digest = hashlib.sha256()
     for name, path in _rpcnet_files().items():
         digest.update(name.encode() + hashlib.sha256(path.read_bytes()).digest())

@@ -13,12 +13,16 @@ The rules of this file:
 * Each total is a sum of one *share* for each process. When a call starts or ends, only the share of its own process is
   recounted, and only when the counts are next read.
 * Other changes are rare, as when a process starts, stalls or stops. After such a change, everything is recounted.
-* A process that has reached a limit, such as ``max_calls``, is replaced by a *successor* with the same index. From then
-  on it has ``needs_successor``. It still takes jobs, unless it is *spent*: new jobs can afford to wait for the
-  successor. Once it is stopping, the jobs that it still runs count against the slots of the successor. So each slot
-  passes to the successor when the job in it ends.
-* With ``waits_for_exit``, which the pool of a ``ClusterExecutor`` sets, the successor gets no slot until the old
-  process has exited, because a task may hold GPU memory that only the exit frees.
+
+A process that has reached a limit, such as ``max_calls``, is replaced by a *successor* with the same index. The slots
+pass from this *predecessor* to its successor in these steps:
+
+1. The predecessor has ``needs_successor``. If new jobs can afford to wait for the successor, the predecessor is *spent*
+   and gets no further job. Otherwise it keeps taking jobs.
+2. The predecessor is stopping. Its remaining jobs count against the slots of the successor, so the successor gains one
+   slot whenever one of these jobs ends.
+3. The predecessor has exited. With ``waits_for_exit``, the successor gets its first slot only now. The pool of a
+   ``ClusterExecutor`` sets that option, because a task may hold GPU memory that only the exit frees.
 """
 
 from __future__ import annotations
@@ -63,10 +67,8 @@ class PoolTakers:
         return takers
 
     def on_change(self, process: WorkerProcess) -> None:
-        """Note that the load of a process has changed, that a stall has begun, or that a stall is about to end.
-
-        In both cases of a stall, ``stalled_since`` is set during this call, so the takers are chosen anew.
-        """
+        """Note that the load of a process has changed, or that a stall begins or ends."""
+        # A process reports the end of a stall before it clears `stalled_since`, so the end causes a reset too.
         if process.state is not _READY or process.stalled_since is not None:
             self.reset()
         for takers in self._by_number.values():
@@ -89,7 +91,7 @@ class Takers:
         self.processes = [process for process in running if route.service not in process.not_ready] or running
         """The takers."""
         self._positions = {process: position for position, process in enumerate(self.processes)}
-        self._worn = {
+        self._predecessors = {
             process.index: process
             for process in pool.processes
             if process.needs_successor and process.state is State.STOPPING
@@ -121,24 +123,28 @@ class Takers:
         route = self.route
         method = route.method
 
-        # Remove the process from the candidates.
+        # Remove the process from the candidates for the next call.
         if rank := self.ranks.pop(process, None):
             del self.order[bisect_left(self.order, rank)]
         self.free.pop(process, None)
 
-        # If it is a taker, count its room, and insert it again if it has any.
+        # Count the room of the process. A process that is not a taker has no room.
         threads = vacant = free = free_in_service = 0
         position = self._positions.get(process)
         if position is not None:
             threads = process.busy_threads(route)
             vacant = 0 if process.calls else 1
-            if method.concurrency is not None and not (process.needs_successor and self._pool.is_spent(process)):
-                free = self._left(process, route.number, method.concurrency)
-                if method.service_concurrency is not None:
-                    free_in_service = self._left(process, route.service, method.service_concurrency)
-                    free = min(free, free_in_service)
+            if method.concurrency is not None:
+                is_spent = process.needs_successor and self._pool.is_spent(process)
+                if not is_spent:
+                    free = self._left(process, route.number, method.concurrency)
+                    if method.service_concurrency is not None:
+                        free_in_service = self._left(process, route.service, method.service_concurrency)
+                        free = min(free, free_in_service)
             if free:
                 self.free[process] = free
+
+            # If the process has room for a call, make it a candidate again.
             has_slot = free or method.concurrency is None
             if has_slot and (vacant or not self._pool.is_exclusive):
                 jobs = len(process.jobs) if free else 0  # Here, `free` is only 0 if the method has no slots.
@@ -167,7 +173,7 @@ class Takers:
         if self._pool.waits_for_exit and process is not self._oldest[process.index]:
             return 0
         used = process.jobs_of[key]
-        predecessor = self._worn.get(process.index)
+        predecessor = self._predecessors.get(process.index)
         if predecessor is not None:
             used += predecessor.jobs_of[key]
         return max(slots - used, 0)

@@ -1,8 +1,12 @@
 """Passes the context variables that an application sets at its start on to its handlers.
 
 Handlers run in a clean context, so that they inherit nothing from the place where the node was opened. But an
-application that sets the precision of ``decimal`` at its start expects that in its handlers too. So such variables are
-*noted* during the start, and *applied* to the context of the handlers.
+application that sets the precision of ``decimal`` at its start expects that in its handlers too. So such variables
+reach a handler in three steps:
+
+1. ``AppContext.note`` records them when the server starts, and again after each service has been entered.
+2. ``AppContext.apply`` sets them in a clean context, such as the *base* context of all handlers.
+3. ``copier_of(base)`` returns the function that copies the base context for each call.
 
 The rules of this file:
 
@@ -42,11 +46,13 @@ class AppContext:
     def note(self) -> None:
         """Note the values of the current context.
 
-        A value that was noted before is skipped. It has only been inherited, and must not replace a newer value.
+        Several tasks and threads call this, each with its own context. One of them may still have an inherited value
+        that another has replaced since. So a value that was noted before is skipped, and the newer value stays.
         """
         for variable, value in copy_context().items():
             is_numeric = isinstance(value, decimal.Context) or variable.name.startswith("numpy.")
-            if is_numeric or (self._takes_all and not variable.name.startswith(_OF_RUNNERS)):
+            is_passed_on = is_numeric or (self._takes_all and not variable.name.startswith(_OF_RUNNERS))
+            if is_passed_on:
                 values = self._noted.setdefault(variable, [])
                 if not any(value is earlier for earlier in values):
                     values.append(value)
@@ -58,6 +64,7 @@ class AppContext:
             if not isinstance(value, decimal.Context):
                 variable.set(value)
             elif _settings(value) != _settings(decimal.DefaultContext):
+                # A default `decimal` context stays unset, so that calls need not copy it.
                 variable.set(value.copy())
         _fork_sentry_scopes()
 
@@ -77,18 +84,18 @@ def copier_of(base: Context) -> Callable[[], Context]:
     copiers = list(_sentry_copiers(base))
     copiers += [(variable, decimal.Context.copy) for variable in base if isinstance(base[variable], decimal.Context)]
     # The server's own tasks keep changing the values in `base`, so take a snapshot now, and copy that for each call.
-    changing = [(variable, copier(base[variable]), copier) for variable, copier in copiers]
+    snapshots = [(variable, copier(base[variable]), copier) for variable, copier in copiers]
 
     def set_copies() -> None:
-        for variable, value, copier in changing:
-            variable.set(copier(value))
+        for variable, snapshot, copier in snapshots:
+            variable.set(copier(snapshot))
 
     def copy() -> Context:
         context = base.copy()
         context.run(set_copies)
         return context
 
-    return copy if changing else base.copy
+    return copy if snapshots else base.copy
 
 
 def _sentry() -> Any:
@@ -100,7 +107,8 @@ def _sentry() -> Any:
 def _fork_sentry_scopes() -> None:
     """Give the current context its own copies of Sentry's scopes."""
     if (sentry := _sentry()) is not None and sentry.is_initialized():
-        # Create missing scopes now. Created in a handler's thread, they would be unknown where its error is logged.
+        # These getters create the scopes if they are missing. If a handler's thread created them later, the code that
+        # logs the handler's error would not see them.
         sentry.Scope.get_isolation_scope()
         sentry.Scope.get_current_scope()
     for variable, copier in _sentry_copiers(copy_context()):

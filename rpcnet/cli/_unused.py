@@ -62,10 +62,12 @@ def warn_of_other_variables(context: typer.Context, *, reads: Collection[str] = 
     for option in options.values():
         used.update(_variables_of(option))
     for variable in (*VARIABLES, *ALIASES):  # These are all `RPCNET_*` variables that exist.
-        # The command may have an option of the same name that does not read the variable, as `gateway --bind` does.
-        # The warning then suggests that option, and is not needed if the user has passed the option already.
+        if not os.environ.get(variable) or variable in used:
+            continue
+        # An option may have the variable's name without reading it: `gateway --bind` does not read RPCNET_BIND. If the
+        # user has passed that option, no warning is needed. Otherwise the warning suggests the option.
         name = variable.removeprefix("RPCNET_").lower()
-        if os.environ.get(variable) and variable not in used and not is_on_command_line(context, name):
+        if not is_on_command_line(context, name):
             hint = f"; pass {options[name].opts[0]}" if name in options else ""
             warn_unused(variable, f"'rpcnet {context.command.name}' does not read it{hint}")
 
@@ -96,13 +98,16 @@ def variables_read(context: typer.Context, *, for_workers: bool = False) -> list
     for option in context.command.params:
         if not is_on_command_line(context, str(option.name)):
             names += _variables_of(option)
-    # Two variables are read later, when the node is created after the import: the secret, and with it the name of the
-    # cluster, unless the command has got that name already. So an application in the node's own process may still set
-    # them. An application in a worker process cannot, because the node never sees that process's variables.
     uses_secret = source_of(context, "cert") is None
-    if uses_secret and for_workers:
+    if not uses_secret:
+        return names
+
+    # The secret is not an option, so `names` lacks it. It is read when the node is created, after the import.
+    if for_workers:
+        # The application still cannot set it, because the node never sees the variables of a worker process.
         names.append(SECRET_VARIABLE)
-    elif uses_secret and source_of(context, "cluster") is None:
+    elif source_of(context, "cluster") is None:
+        # The command has no name for the cluster yet. The name is read with the secret, so the application may set it.
         names.remove("RPCNET_CLUSTER")
     return names
 
