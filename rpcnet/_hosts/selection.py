@@ -3,8 +3,14 @@
 ``mirror=`` lists the paths that are kept equal on this machine and on the *hosts*, the machines that run its tasks.
 
 The project consists of the *roots* above the working directory and above the script: for each, the nearest directory
-with ``.git``, ``pyproject.toml`` or ``setup.py``. A *name* is an absolute path, and an *alias* is another path that
-leads into a root through a symbolic link.
+with ``.git``, ``pyproject.toml`` or ``setup.py``. A *name* is the absolute path under which the project knows a file.
+
+Symbolic links can give a directory a second path, an *alias*, which ``Project.without_alias`` turns into the name:
+
+* A link outside the roots leads into a root. With ``/srv/current -> /srv/v2`` and the root ``/srv/v2``, the link
+  ``/srv/current`` is the alias. ``_aliases`` finds these aliases.
+* ``mirror=`` lists a link. With ``mirror=["data"]`` and ``data -> /mnt/data``, the target ``/mnt/data`` is the alias,
+  because ``Path.resolve()`` gives the script that path for the mirrored ``data``. ``_with_links`` adds these aliases.
 """
 
 from __future__ import annotations
@@ -50,7 +56,7 @@ def find_project(mirror: object, exclude: object, *, translate_text: object = Fa
         raise ConfigError("translate_text = True: it translates the paths of a mirror, so pass mirror= too")
     try:
         if patterns:
-            matcher(tuple(patterns))
+            matcher(tuple(patterns))  # This raises if a pattern is invalid.
     except (ValueError, re.error) as error:
         raise ConfigError(f"exclude = {patterns!r}: {error}") from None
 
@@ -80,8 +86,7 @@ def _with_links(project: Project, names: list[str]) -> Project:
     """
     links = [name for name in names if os.path.islink(name) and not project.carries_link(name, os.readlink(name))]
     followed = {name: os.path.realpath(name) for name in links}
-    # Here the target becomes the alias, and the link is the project's own name. If the script calls `Path.resolve()`,
-    # it gets `/mnt/data/a.csv`, which must be recognized as the mirrored `data/a.csv`.
+    # The target is the alias, so that `/mnt/data/a.csv` is recognized as the mirrored `data/a.csv`.
     aliases = {real: name for name, real in followed.items() if os.path.isdir(real)}
     return project._replace(followed=followed, aliases={**project.aliases, **aliases})
 
@@ -92,9 +97,9 @@ def _is_installed(script: str) -> bool:
 
 
 def _root_above(directory: Path) -> Path:
-    """Return the nearest directory with a mark of a project, except the home and its parents; or else ``directory``."""
+    """Return the nearest directory that has one of ``_MARKS``, from ``directory`` upwards; or else ``directory``."""
     home = os.path.realpath(os.path.expanduser("~"))
-    # A directory that contains the home, or is the home, is no candidate.
+    # Marks in the home directory and in its parents do not count.
     candidates = [candidate for candidate in (directory, *directory.parents) if not is_within(home, [str(candidate)])]
     return next(
         (candidate for candidate in candidates if any(os.path.exists(candidate / mark) for mark in _MARKS)), directory

@@ -6,21 +6,29 @@ different voters meet, and the newest voters must decide. So a node asks another
 node was last *sure*, which means writable for long enough to trust its own count. ``renewal.py`` sends and processes
 the messages; this file defines and encodes them.
 
+That time shows how new the voters are. An old generation keeps deciding beside a new generation until it *expires*, and
+only a node that is sure lets it expire. A halted node keeps the voters that it had. So the later a node was sure, the
+newer its voters are. Nodes exchange this time as an age, and need no common clock.
+
+An answer can give the asker three things::
+
+    field of Standing   who needs it       what for
+    age                 a halted node      to learn whether the sender's voters are newer than its own
+    voters              a halted node      to adopt the sender's voters, which ends its halt
+    tally               a writable node    to learn which voters have answered the sender, and when
+
 The rules of the protocol:
 
-* An old generation keeps deciding beside a new one until it *expires*, and only a node that is sure lets it expire. A
-  halted node keeps the voters that it had. So the later a node was sure, the newer its voters are. Nodes exchange this
-  time as an age, and need no common clock.
 * A halted node regularly asks a few halted members, to learn how new their voters are. It leaves out the members that
   are only halted because other nodes are. It also asks one writable member, which may vouch for it. It asks different
   members each time.
-* A writable node normally asks nobody. But if it might not notice a partition in time, as when its event loop keeps
-  stalling, an old generation may only expire after a majority of that generation has answered. So the node asks. The
-  answer may then include a *tally*: the answers that its sender has collected itself (``confirmations.py``).
-* A node that is sure *vouches* for an asker that is in all of its generations, by sending a hash of its newest
-  generation. The asker may then adopt these voters, which ends its halt.
-* A halted node ignores a very late answer. A shorter delay is safe. It makes the sender seem to have been sure more
-  recently, and so its voters seem newer. At worst, the asker wrongly takes its own voters for outdated, and halts.
+* If the answering node is sure, and all of its generations contain the asker, it *vouches* for the asker: it sends a
+  hash of its newest generation in ``voters``.
+* A writable node only asks if it might not notice a partition in time, as when its event loop keeps stalling. Such a
+  node lets an old generation expire only after a majority of that generation has answered. An answer may include a
+  *tally*: the answers that its sender has collected itself (``confirmations.py``).
+* A halted node ignores a very late answer. A shorter delay is safe, because it only makes the sender's voters seem
+  newer than they are. At worst, the asker wrongly takes its own voters for outdated, and halts.
 
 Each message is one byte string in a membership datagram's section for user data. A *digest* names a generation in a
 question or a tally, and covers the ids and the boot ids of its voters. The *hash* that vouches covers only the ids

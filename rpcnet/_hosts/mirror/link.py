@@ -5,7 +5,12 @@ The threads exchange *records*, which are byte strings. Several records, each af
 
 The reader of the tunnel must never wait, because the tunnel also carries calls and heartbeats. So there is flow
 control: a writer may only be ``_WINDOW`` frames ahead of the reading thread, which acknowledges each frame with an
-empty frame.
+empty frame. There are three kinds of frames:
+
+* An empty frame is an acknowledgement. It gives the writer *credit* for one more frame.
+* A frame that begins with ``_LAST_WORDS`` has a final text, and closes the link. It needs no credit. A host that ends
+  uses it to name a file that the script has not fetched.
+* Any other frame has records.
 """
 
 from __future__ import annotations
@@ -43,8 +48,9 @@ class Link:
         self._frame = memoryview(b"")
         """The frame that is being read."""
         self._at = 0
-        """The offset of its next record."""
+        """The offset of the next record in ``_frame``."""
         self._unsent: list[bytes] = []
+        """The lengths and records that will form the next frame."""
         self._unsent_bytes = 0
         self._last_words = b""
         self.is_closed = False
@@ -106,10 +112,11 @@ class Link:
         self.flush()
 
     def read_value(self) -> Any:
+        """Return a value that the other end has sent with :meth:`write_value`."""
         return json.loads(b"".join(iter(self.read, b"")))
 
     def write_last_words(self, text: str) -> None:
-        """Send a short text although the link is closed. It closes the other end too."""
+        """Send a short final text, even if this end is closed already. The text closes the other end."""
         self._send(_LAST_WORDS + text.encode(errors="replace"))
 
     def take_last_words(self) -> str:

@@ -6,6 +6,10 @@ path on the script's machine.
 Checking each link alone is not enough. ``report -> s/secret`` leads nowhere, and ``s -> config`` to a mirrored
 directory, but together they reach the excluded ``config/secret``. They may come in any order, from different hosts and
 in different runs. So a new link is checked together with all links whose routes pass through its name.
+
+The *route* of a link lists its path after each step of resolving it. In the example, the route of ``report`` is
+``s/secret``, ``config/secret``. A route *passes through* its paths and all their parents, so also through ``s``, even
+before that link exists.
 """
 
 from __future__ import annotations
@@ -33,7 +37,7 @@ class Symlinks:
         self._lock = threading.Lock()
         self._has_scanned = False
         self._passing: defaultdict[str, set[str]] = defaultdict(set)
-        """For each name: the links whose routes pass through it. A route is the list of paths while a link resolves."""
+        """For each name: the links whose routes pass through it."""
 
     @contextlib.contextmanager
     def adding(self, tree: Tree, name: str, target: str, is_in_environment: Callable[[str], bool]) -> Iterator[None]:
@@ -44,6 +48,7 @@ class Symlinks:
         project = self._project
         with self._lock:
             self._scan_once(tree)
+            # Check the new link, and each link whose route it would change.
             for link in (name, *self._passing.get(name, ())):
                 for path in self._trace(link, {name: target}):
                     is_excluded = project.excludes(path, is_directory=os.path.isdir(path))
@@ -61,9 +66,9 @@ class Symlinks:
             self._has_scanned = True
 
     def _trace(self, link: str, planned: Mapping[str, str]) -> list[str]:
-        """Record and return the route of a link: its path after each step of resolving it.
+        """Enter the route of a link in ``_passing``, and return the route.
 
-        All these paths matter, because deleting another link can make any of them the end of the route.
+        Every path of the route matters, because deleting another link can make that path the end of the route.
 
         Args:
             link: the name of the link.
@@ -82,7 +87,7 @@ class Symlinks:
         project = self._project
         for name in reversed([path, *parents_of(path)]):
             if name in project.followed:
-                continue  # It counts as a directory.
+                continue  # `mirror=` lists this link, so hosts have a copy of its target. It counts as a directory.
             if target := _target_of(name, planned):
                 resolved = os.path.join(os.path.dirname(name), target) + path.removeprefix(name)
                 return project.without_alias(os.path.normpath(resolved))
@@ -90,6 +95,7 @@ class Symlinks:
 
 
 def _target_of(name: str, planned: Mapping[str, str]) -> str:
+    """Return the target of a planned or existing link; empty if the name is not a link."""
     with contextlib.suppress(OSError):
         return planned.get(name) or os.readlink(name)
     return ""
