@@ -37,7 +37,17 @@ _ROUND_TRIPS = 3
 
 @attrs.define(eq=False)
 class _Wait:
-    """The wait for a sign of life from one node: an acknowledgement, or the end of a dial."""
+    """The wait for a sign of life from one node: an acknowledgement, or the end of a dial.
+
+    :meth:`Silence.tick` moves a wait through these steps:
+
+    1. The wait begins at the first tick after a call, if the node has no connection or has unacknowledged data.
+    2. Each further tick is counted in ``ticks``.
+    3. When the node has had enough time, ``is_silent`` is set, and the node is ejected. Calls with keys still go there.
+    4. ``KEYS_STAY`` seconds later, the keys move to other nodes too.
+
+    The wait can be over at any step (``_is_over``). It is then deleted, and an ejection for silence ends.
+    """
 
     node: NodeInfo
     session: ClientSession | None
@@ -67,7 +77,7 @@ class Silence:
         """The nodes that were called since the last tick, by id."""
 
     def next_tick(self, now: float) -> float:
-        """Return the seconds until the next check; a long silence is checked less often."""
+        """Return the seconds until the next check; infinity without waits. A long silence is checked less often."""
         pauses = [(now - wait.since) / 4 if wait.is_silent else TICK for wait in self._waits.values()]
         return max(min(pauses, default=math.inf), TICK)
 
@@ -90,9 +100,9 @@ class Silence:
             elif wait.is_silent:
                 # The node has been reported before. Report it again if its calls with keys may now go elsewhere, or if
                 # it has got new calls.
-                if self._loses_keys(wait, now) or node_id in called:
+                if self._move_keys_if_due(wait, now) or node_id in called:
                     silent.add(node_id)
-            elif self._falls_silent(wait, now):
+            elif self._count_unanswered_tick(wait, now):  # The node has just become silent.
                 silent.add(node_id)
 
         # Begin to wait for the nodes that were called, and are being dialled or have unacknowledged data.
@@ -122,8 +132,8 @@ class Silence:
         # Without data in flight, the node owes no acknowledgement. Any buffered data then waits for its flow control.
         return session.is_closed or session.progress != wait.progress or not session.link.statistics().bytes_in_flight
 
-    def _falls_silent(self, wait: _Wait, now: float) -> bool:
-        """Count a tick without an answer. If the node has had enough time, eject it and return True."""
+    def _count_unanswered_tick(self, wait: _Wait, now: float) -> bool:
+        """Count a tick without an answer. If the node is now silent, eject it and return True."""
         wait.ticks += 1
         if wait.session is None:
             spare_ticks = _DIAL_TICKS
@@ -136,13 +146,13 @@ class Silence:
             self._ejections.add(Ejection(wait.node, ALL_METHODS, Reason.SILENT, now, math.inf))
         return wait.is_silent
 
-    def _loses_keys(self, wait: _Wait, now: float) -> bool:
+    def _move_keys_if_due(self, wait: _Wait, now: float) -> bool:
         """Move the keys of a node that has been silent for ``KEYS_STAY`` seconds.
 
         Return whether they moved just now.
         """
         ejection = self._ejections.get(wait.node, ALL_METHODS)
-        # `breaks` says which calls the ejection diverts. `Tie.NONE` means only the calls without a key.
+        # `breaks` says which calls the ejection diverts. It is `Tie.NONE` as long as the keys have not moved.
         if ejection is None or ejection.breaks is not Tie.NONE or now < ejection.since + KEYS_STAY:
             return False
         self._ejections.move_keys(ejection)

@@ -148,6 +148,13 @@ async def _find_version(
 ) -> tuple[DescribedMethod, list[Any], StubMaker]:
     """Find the first version of the method that accepts the arguments. Nodes may serve different versions.
 
+    This also decides whether the call is balanced, or stays on the node that has described the method. It stays:
+
+    * If it is a resumable transfer without a *key*, which is a parameter whose value selects the node. A later
+      ``--continue`` must reach the node that has the file, and only with a key would a balancing stub find that node.
+    * If ``members.balanced`` returns None. It does so for a built-in method, and if the only eligible node is already
+      connected, as with ``--node``.
+
     Returns:
         The method, its converted arguments, and a maker of stubs for the node that has described the method.
 
@@ -160,15 +167,11 @@ async def _find_version(
             try:
                 # All members of a version describe the method in the same way, so the first member stands for them.
                 stub_of = version.members[0].stub_of
-                # This first reading of the method would call that member. It shows whether the call may be balanced.
+                # A `DescribedMethod` is tied to a maker of stubs. Begin with the maker for that member alone.
                 described = DescribedMethod.read(version.description, stub_of, method, metadata)
-                # Only one kind of call must stay on that member: a resumable transfer without a *key*, which is a
-                # parameter whose value selects the node. A later --continue must reach the node that has the file, and
-                # only with a key would a balancing stub find that node again.
                 is_resumable_transfer = (files.source or files.target) and can_resume(described.method)
-                if described.method.key is not None or not is_resumable_transfer:
-                    # Read the method again, with a balancing stub. There is none for a built-in method, or if the only
-                    # eligible node is the one that is already connected, as with --node.
+                must_stay = described.method.key is None and is_resumable_transfer
+                if not must_stay:
                     balanced = await members.balanced(method) or stub_of
                     described = DescribedMethod.read(version.description, balanced, method, metadata)
                 # With --continue, the position to start from may be a required parameter, but is not known yet. So

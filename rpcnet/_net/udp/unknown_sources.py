@@ -41,7 +41,7 @@ _CHECK_INTERVAL = 0.25
 _MAX_KNOWN = 16384
 
 
-class _Share:
+class _Budget:
     """A budget of datagrams per second, as a token bucket, with a limit for each host."""
 
     def __init__(self, per_second: float) -> None:
@@ -89,12 +89,13 @@ class UnknownSourceLimiter:
     ) -> None:
         self._connected = connected
         self._is_awaited = is_awaited
-        self._first = _Share(first_per_second)
-        self._other = _Share(other_per_second)
+        self._first = _Budget(first_per_second)
+        self._other = _Budget(other_per_second)
         self._at = -float("inf")  # When the budgets were last refilled.
         self._checked_at = -float("inf")
         self._connected_addresses: frozenset[Address] = frozenset()
         self._known: BoundedDict[Address, None] = BoundedDict(_MAX_KNOWN)
+        """The sources that are known from membership datagrams. Connected sources are in ``_connected_addresses``."""
         self.dropped = 0
         """Datagrams that were dropped unread."""
 
@@ -105,8 +106,8 @@ class UnknownSourceLimiter:
 
     def begin(self, now: float) -> None:
         """Refill the budgets at the start of a turn."""
-        for share in (self._first, self._other):
-            share.grow(max(0.0, now - self._at))
+        for budget in (self._first, self._other):
+            budget.grow(max(0.0, now - self._at))
         self._at = now
         if now >= self._checked_at + _CHECK_INTERVAL:
             self._checked_at = now
@@ -118,11 +119,12 @@ class UnknownSourceLimiter:
         """Return whether to process a datagram. If not, count it as dropped."""
         if source in self._connected_addresses or source in self._known:
             return True
-        first = data[0] if data else 0
-        if first & _QUIC and self._is_awaited(data):
+        flags = data[0] if data else 0
+        if flags & _QUIC and self._is_awaited(data):
             return True
-        share = self._first if first & _LONG_AND_TYPE == _FIRST else self._other
-        if share.take(source[0]):
+        is_first_packet = (flags & _LONG_AND_TYPE) == _FIRST
+        budget = self._first if is_first_packet else self._other
+        if budget.take(source[0]):
             return True
         self.dropped += 1
         return False

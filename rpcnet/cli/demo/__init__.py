@@ -75,16 +75,20 @@ class _PipedConsole(Console):
 
 
 def _run(files: Snapshot, workers: int, console: Console) -> Summary | int:
-    """Return the summary, or the exit code if the demo was interrupted."""
-    problems = ""  # An `except*` block cannot return, so its result is handled below.
+    """Return the summary, or the exit code if a signal or a broken pipe has interrupted the demo.
+
+    Raises:
+        typer.Exit: the demo has failed, and its errors have been printed.
+    """
+    problems = ""
     try:
         with Workers(worker_names(workers), files.root) as processes, View(console) as view:
             return trio.run(_run_until_signal, files, workers, view, processes)
     except* (DemoFailed, rpcnet.RpcNetError) as group:
         problems = messages(group)
     except* BrokenPipeError:
-        pass
-    if not problems:
+        pass  # An `except*` block cannot return, so both cases are handled below.
+    if not problems:  # The only error was the broken pipe.
         return BROKEN_PIPE_CODE
     typer.echo(problems, err=True)
     raise typer.Exit(1)
@@ -93,15 +97,16 @@ def _run(files: Snapshot, workers: int, console: Console) -> Summary | int:
 async def _run_until_signal(files: Snapshot, workers: int, view: View, processes: Workers) -> Summary | int:
     """Run the demo, and return its summary. If a signal arrives, end the demo gracefully and return the exit code."""
     result: list[Summary | int] = []  # The first item wins: the summary, or the exit code of a signal.
-    obeyed = [number for number in _ENDING_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
-    with receive_signals(*obeyed) as signals:
+    # A signal that this process ignores, as under `nohup`, stays ignored.
+    not_ignored = [number for number in _ENDING_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
+    with receive_signals(*not_ignored) as signals:
         async with trio.open_nursery() as nursery:
 
-            async def obey() -> None:
+            async def stop_on_signal() -> None:
                 result.append(128 + await anext(signals))
                 nursery.cancel_scope.cancel()
 
-            nursery.start_soon(obey)
+            nursery.start_soon(stop_on_signal)
             result.append(await run(files, workers, view, processes))
             nursery.cancel_scope.cancel()
     return result[0]

@@ -36,7 +36,7 @@ def pickled_initializer(initializer: object, args: Iterable[object], contents: C
     """
     if initializer is not None and not callable(initializer):
         raise TypeError("initializer must be a callable")
-    call = initializer, () if initializer is None else tuple(args)
+    call = (initializer, () if initializer is None else tuple(args))
     decimals = {name: getattr(decimal.getcontext(), name) for name in ("prec", "rounding", "Emin", "Emax")}
     changed = {name: value for name, value in decimals.items() if value != getattr(_USUAL_DECIMALS, name)}
     # `despite_annotations` calls the pickler. If that fails, it tries again with unpicklable annotations as text.
@@ -79,6 +79,7 @@ class _Snapshot:
         self._owner = owner
         self._value = value
         self._content = _content(owner, value)
+        """A summary of the value's pickle. None for code, which only counts as changed if it is replaced."""
 
     def differs_from(self, value: object) -> bool:
         """Return whether the initializer has assigned the variable, or has changed it in place."""
@@ -112,7 +113,9 @@ def _variables() -> Iterator[tuple[str, str, object]]:
     }
     for owner, variables in owners.items():
         for name, value in list(variables.items()):
-            if owner == scopes.MAIN or not (name == "_abc_impl" or name[:1] == name[-1:] == "_"):
+            # A special attribute is `_abc_impl`, or begins and ends with an underscore. Globals are never left out.
+            is_special_attribute = owner != scopes.MAIN and (name == "_abc_impl" or name[:1] == name[-1:] == "_")
+            if not is_special_attribute:
                 yield owner, name, value
 
 
@@ -125,11 +128,13 @@ def _content(owner: str, value: object, max_bytes: float = math.inf) -> _Content
     if isinstance(value, (ModuleType, type, FunctionType, CachedFunction)) or is_method or value is vars(builtins):
         return None
 
+    bytes_left = max_bytes
+
     def check_length(piece: Any) -> None:
         """End the pickling as soon as it has written more than ``max_bytes``."""
-        nonlocal max_bytes
-        max_bytes -= memoryview(piece).nbytes
-        if max_bytes < 0:
+        nonlocal bytes_left
+        bytes_left -= memoryview(piece).nbytes
+        if bytes_left < 0:
             raise OverflowError
 
     try:
