@@ -101,10 +101,10 @@ def with_complete_classes(load: Callable[..., _T], *args: object) -> _T:
             raise
     # The hooks have run too early. Attempts 3, 4 and 5 of the list at the top follow.
     _Draft(classes).run(load, args)
-    provisional = _AfterDraft(classes, [])
+    attempt = _AfterDraft(classes, [])  # Reusing the name releases the instances that the failed attempt holds.
     with suppress(_WrongHash):
-        return provisional.run(load, args)
-    return _AfterDraft(classes, provisional.real_hashes()).run(load, args)
+        return attempt.run(load, args)
+    return _AfterDraft(classes, attempt.real_hashes()).run(load, args)
 
 
 class _LoadAgain(Exception):
