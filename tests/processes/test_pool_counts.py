@@ -142,7 +142,12 @@ async def test_a_busy_process_does_not_repeat_its_counters(monkeypatch):
     reports = []
     monkeypatch.setattr(WorkerProcess, "_take_message", take_message)
     async with serving(lab(1)) as (node, _):
-        for item in range(50):  # at least 1.5 s, in which it looks at its counters six times
-            await node.stub(Lab).predict(item)
+        # One long call keeps the process busy. With many calls, a check could find one of them queued, and the
+        # process would then rightly repeat its counters as a sign of life.
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.stub(Lab).hold, "holds")
+            await until(lambda: reports)
+            await trio.sleep(1.5)  # The process checks its counters six more times.
+            (folder() / "go").touch()
         assert reports
         assert all(map(list.__ne__, reports, reports[1:]))
