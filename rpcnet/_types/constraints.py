@@ -76,7 +76,7 @@ class Constraint:
 
 
 class _Skip(enum.Enum):
-    """Which constraints a rewrite leaves out.
+    """Which constraints a rewrite leaves out. Each member is named after the constraints that it drops.
 
     An alias that contains itself, such as ``type Tree = PositiveInt | list[Tree]``, cannot have constraints, because
     rewriting it would never end. Such a rewrite raises ``Unsupported``. But it succeeds if all constraints inside the
@@ -89,9 +89,12 @@ class _Skip(enum.Enum):
        logs a warning. Released versions accept an alias whose constraints are all in such a union, so that alias must
        not become an error.
 
-    The third attempt drops its constraints indirectly. ``_checks`` keeps the mode among the checks, so each member of
-    the union gets it. pydantic refuses a mode on a type that is not a union. ``_Rewriter._constraint`` logs that error,
-    and leaves the member unchecked.
+    The third attempt drops its constraints by provoking an error of pydantic on purpose:
+
+    a. ``_checks`` yields the ``union_mode`` as if it were a check.
+    b. ``_Rewriter._each_member`` passes the checks of the union, and so the mode, to each member.
+    c. ``_Rewriter._constraint`` asks pydantic to compile the checks of a member. pydantic raises, because the member is
+       not a union. The error is logged, and the member gets no ``Constraint``.
     """
 
     NONE = enum.auto()
@@ -150,8 +153,9 @@ def with_constraints(
         converts: whether a value is replaced by what its validators return.
         default: the default of the parameter or field. It is accepted even if it breaks the constraints, because
             senders cannot always leave it out.
-        beside_any: True *keeps* the constraints beside ``Any``, by omitting the second attempt (see ``_Skip``).
-            ``field_hints.py`` passes True first, to learn whether a field needs that attempt.
+        beside_any: whether the constraints in a union with ``Any`` must be kept. True therefore rules out the attempt
+            that drops them, ``_Skip.BESIDE_ANY``. ``field_hints.py`` passes True first, to learn whether a field needs
+            that attempt.
 
     Raises:
         Unsupported: an alias is invalid, or has constraints and contains itself.
@@ -202,7 +206,7 @@ def _plain(annotation: Any) -> Any:
 
 
 def _checks(metadata: Iterable[Any], skip: _Skip) -> Iterator[Any]:
-    """Yield the metadata that restricts values. ``Strict`` does not, because values are never coerced."""
+    """Yield the *checks*: the metadata that restricts values. Values are never coerced, so ``Strict`` is omitted."""
     for item in metadata:
         names = _class_names(item, "pydantic", "annotated_types")
         if is_field_info(item):
@@ -210,7 +214,7 @@ def _checks(metadata: Iterable[Any], skip: _Skip) -> Iterator[Any]:
         elif "_PydanticGeneralMetadata" in names and "union_mode" in vars(item):  # from `Field(union_mode=...)`
             # The mode itself has no effect here, because the sender chooses the member. So it is normally removed.
             if skip is _Skip.WITH_MODE:
-                yield item  # pydantic will refuse the mode, which leaves the member unchecked; see `_Skip`.
+                yield item  # This makes `_constraint` fail on purpose for each member of the union; see `_Skip`.
             elif other_options := {name: value for name, value in vars(item).items() if name != "union_mode"}:
                 yield from importlib.import_module("pydantic").Field(**other_options).metadata
         elif (names & _CHECKS and names.isdisjoint(("Strict", "Unit"))) or _is_meta(item):
@@ -272,9 +276,10 @@ class _Rewriter:
             self._recursive.append(alias)
             return None
         value = alias_value(alias, include_extras=True)
-        # An alias that contains itself may have checks around it, but no constraints inside it. A rewrite without
-        # `checks` answers both questions: its result is None unless there are constraints inside, and it adds the alias
-        # to `_recursive` if the alias contains itself.
+        # An alias that contains itself may have checks around it, but no constraints inside it. So first rewrite the
+        # value without the surrounding `checks`. Afterwards:
+        # * The result is None unless the alias has constraints inside it.
+        # * `_recursive` has the alias if the rewrite has met the alias again, in the `if` above.
         with_inner_constraints = self.rewrite(value, (), (*aliases, alias))
         if with_inner_constraints is not None and alias in self._recursive:
             raise Unsupported("an alias that contains itself cannot have constraints; use a model")
@@ -283,12 +288,14 @@ class _Rewriter:
     def _each_member(self, members: Sequence[Any], checks: tuple[Any, ...], aliases: tuple[Any, ...]) -> Any | None:
         """Rewrite a union, given its members. The checks on the union apply to each member."""
         if self._skip is _Skip.BESIDE_ANY and Any in members and not checks:
-            return None
-        level = self._level
+            return None  # Drop all constraints inside this union.
+        outer_level = self._level
         if self._skip is _Skip.WITH_MODE and Any in members:
-            self._level = logging.DEBUG  # The union accepts everything, so a dropped check deserves no warning.
+            # In this attempt, `_constraint` logs an error of pydantic for each unchecked member. A union with
+            # `Any` accepts every value anyway, so those messages need not be warnings.
+            self._level = logging.DEBUG
         rewritten = [self.rewrite(member, checks, aliases) for member in members]
-        self._level = level
+        self._level = outer_level
         if not any(rewritten):
             return None
 
@@ -297,12 +304,13 @@ class _Rewriter:
         for member in _members(_union(map(_or_plain, rewritten, members))):
             by_type.setdefault(_plain(member), []).append(member)
         for plain, alike in by_type.items():
-            # Joining keeps only the outermost constraints of the members, so warn if inner constraints are lost:
-            #   PositiveInt | NegativeInt               no loss: without their outermost constraints, all are `plain`
-            #   list[PositiveInt] | list[int]           no loss: one member is `plain`, and accepts every value anyway
-            #   list[PositiveInt] | list[NegativeInt]   the constraints of the elements are lost
-            inner_types = {member.__origin__ if constraints_of(member) else member for member in alike}
-            if len(alike) > 1 and plain not in alike and inner_types != {plain}:
+            # Joining keeps only the outermost constraints of the members, and so loses the inner constraints, as in
+            # `list[PositiveInt] | list[NegativeInt]`. The warning needs all three conditions:
+            # 1. There are several members. A single member stays as it is.
+            # 2. No member is unconstrained. `list[PositiveInt] | list[int]` accepts every list of integers anyway.
+            # 3. Some member has inner constraints. `PositiveInt | NegativeInt` has none to lose.
+            without_outermost = {member.__origin__ if constraints_of(member) else member for member in alike}
+            if len(alike) > 1 and plain not in alike and without_outermost != {plain}:
                 problem = "its union has members that only differ in the constraints inside them"
                 logger.warning("%s: its constraints are not checked: %s", self._where, problem)
         return _union(_either(plain, alike) for plain, alike in by_type.items())
@@ -323,6 +331,7 @@ class _Rewriter:
             if pydantic_checks or not checks:  # Without any checks, the class itself is one, such as EmailStr.
                 steps.append(_pydantic_check(checked_as, pydantic_checks))
         except Exception as error:  # noqa: BLE001 - a missing library, or a constraint that it cannot apply
+            # The attempt `_Skip.WITH_MODE` gets here on purpose: pydantic refuses a `union_mode` on a single member.
             logger.log(self._level, "%s: its constraints are not checked: %s", self._where, error)
             return None
         converts = self._converts

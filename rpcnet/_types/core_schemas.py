@@ -20,10 +20,14 @@ this::
 
 A ``definition-ref`` stands for the part whose ``ref`` has the same value. That is how a class contains itself.
 
-Three more words are used here. A function is *foreign* if it is not pydantic's own, and so belongs to the application.
-A part is *customised* if a serializer or a setting of the application changes its JSON. A part *hides* something if its
-JSON leaves out or masks data, as with a ``SecretStr``. rpcnet's *gateway*, which answers HTTP requests with JSON, must
-not show such data in its responses.
+Three more words are used here:
+
+* A function is *foreign* if the application has supplied it. As a rule, that is any function from outside pydantic's
+  modules. Serializing and validating have different exceptions to this rule, so each has its own test:
+  ``is_foreign_hook`` and ``is_foreign_validator``.
+* A part is *customised* if a serializer or a setting of the application changes its JSON.
+* A part *hides* something if its JSON leaves out or masks data, as with a ``SecretStr``. rpcnet's *gateway*, which
+  answers HTTP requests with JSON, must not show such data in its responses.
 
 The functions fall into three groups:
 
@@ -31,6 +35,15 @@ The functions fall into three groups:
   instead, so that callers can check its containers before pydantic gets them.
 * Finding out which input the application's code sees: ``gets_input``, ``seen_as_input`` and ``shows_input_of``.
 * Judging the JSON that pydantic writes: ``is_customised``, ``may_hide`` and ``hidden_aliases``.
+
+To search a schema, choose the traversal by the question::
+
+    the question is about           use                     it follows references
+    validating, in a whole schema   schema_parts            no; the whole schema contains their targets
+    validating, below one part      CoreSchema.reachable    yes
+    serializing too                 _all_parts              no; may_hide shows how to follow them
+
+All three enter inner pydantic classes. ``is_customised`` must stop at those classes, so it has a recursion of its own.
 """
 
 from __future__ import annotations
@@ -63,7 +76,7 @@ def schema_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
 
 
 _NOT_VALIDATING = ("type", "serialization", "metadata", "default", "computed_fields")
-"""The keys of a part whose values play no role in validation."""
+"""The keys of a part that :func:`schema_parts` skips, because their values play no role in validation."""
 
 
 def input_paths(name: str, field: Mapping[str, Any]) -> list[list[Any]]:
@@ -144,10 +157,10 @@ def containers_in(data: Any, *, also_in_text: bool = False) -> Iterator[Any]:
 
 
 def is_foreign_hook(function: Any) -> bool:
-    """Return whether a function that defines serializing, such as a serializer, comes from the application.
+    """Return whether a function that defines serializing, such as a serializer, is foreign.
 
-    ``PlainSerializer(SecretStr.get_secret_value)`` counts too. The function is pydantic's, but the application has
-    chosen it in order to reveal the secret.
+    One of pydantic's own functions counts as foreign: with ``PlainSerializer(SecretStr.get_secret_value)``, the
+    application has chosen that function in order to reveal the secret.
     """
     function = getattr(function, "func", function)  # It may be a `functools.partial`.
     module = getattr(function, "__module__", None) or ""
@@ -155,7 +168,10 @@ def is_foreign_hook(function: Any) -> bool:
 
 
 def is_foreign_validator(function: Any) -> bool:
-    """Return whether something is a function, and not one of pydantic's own validators."""
+    """Return whether a value is a foreign function that pydantic calls while it validates.
+
+    pydantic's wrappers for old-style validators count as foreign, because they call functions of the application.
+    """
     if not callable(function):
         return False
     if "_fields" in getattr(function, "__dict__", ()):
@@ -244,7 +260,8 @@ class CoreSchema:
     def is_customised(self, schema: Any, config: Mapping[str, Any], seen: set[str] | None = None) -> bool:
         """Return whether a serializer or a setting changes the JSON of a part, or of something inside it.
 
-        The fields of inner pydantic classes do not count, because the caller asks about each class separately.
+        The search stops at an inner model or pydantic dataclass, because the caller asks about each class separately.
+        So the fields of that class do not count, and neither does the ``@model_serializer`` of an inner model.
 
         Args:
             schema: a part, or a list or dict of parts.
@@ -259,15 +276,16 @@ class CoreSchema:
         kind = schema.get("type")
         if not isinstance(kind, str):  # It is a dict of fields or of choices, by name.
             return self.is_customised(list(schema.values()), config, seen)
-        # A serializer counts, with one exception: the `@model_serializer` of an inner model belongs to that model,
-        # about which the caller asks separately.
+        # A serializer of the application counts, unless it is the `@model_serializer` of an inner model.
         if self._has_serializer(schema) and (kind != "model" or not _is_own_serializer(schema)):
             return True
         # A setting of the class may write dates and durations in another form than the default, ISO 8601.
         if kind in _TEMPORAL and any(config.get(name, "iso8601") != "iso8601" for name in _TEMPORAL[kind]):
             return True
+        # Stop at an inner pydantic class. `has_validator` tests for pydantic's compiled validator, which every model
+        # and pydantic dataclass has. A plain dataclass has none, so the search continues with its fields.
         if kind in ("model", "dataclass") and has_validator(schema["cls"]):
-            return False  # This is an inner class that pydantic has built, about which the caller asks separately.
+            return False
         if kind == "definition-ref" and schema["schema_ref"] not in seen:
             seen.add(schema["schema_ref"])
             return self.is_customised(self.named[schema["schema_ref"]], config, seen)
@@ -328,8 +346,8 @@ _TEMPORAL = {
 _NO_SCHEMAS = ("metadata", "default", "config", "definitions", "expected", "members", "function")
 """The keys of a part that ``is_customised`` skips.
 
-They hold settings and values, or parts that only count where a reference leads to them. Unlike ``_NOT_VALIDATING``,
-this leaves the parts for serializing in the search.
+The parts in ``definitions`` only count where a reference leads to them. The other keys hold settings and values.
+Unlike ``_NOT_VALIDATING``, this leaves the parts for serializing in the search.
 """
 
 

@@ -15,14 +15,15 @@ these steps:
 3. If all those chunks end well, ``confirm`` *releases* the old version, which moves it to ``_released``.
 4. ``flush`` writes the new files to the disk. Only then does ``_give_up`` delete the old version.
 
-There are two special cases for a file that a task has deleted:
+If the change is a deletion, the old version is treated in one of two other ways:
 
-* Step 4 keeps the file, because a deletion by a task looks the same as a deletion by somebody who cleans the host's
-  cache.
-* A *scratch file*, which one task has both created and deleted, is not kept. For example, a task writes ``step1.ckpt``,
-  which comes back with the result of another chunk. The task then writes ``step2.ckpt``, and deletes ``step1.ckpt``.
-  The script's copy of ``step1.ckpt`` is pending only while files of that host have yet to come back. It waits in
-  ``_scratch``, so ``hold_scratch`` and ``release_scratch`` take the place of steps 1 and 3.
+* An ordinary file goes through the same steps, but step 4 keeps it for good, unless it was merely renamed. The host
+  only reports that the file is gone, and the cause may be a task or somebody who has cleaned the host's cache.
+* A *scratch file* is a file that one task is known to have both created and deleted. For example, a task writes
+  ``step1.ckpt``, which comes back with the result of another chunk. The task then writes ``step2.ckpt``, and deletes
+  ``step1.ckpt``. The script only needs its ``step1.ckpt`` while ``step2.ckpt`` has not come back. So if files of that
+  host are missing, ``hold_scratch`` replaces step 1, and ``release_scratch`` replaces step 3. Steps 2 and 4 apply as
+  usual: a failure keeps the old version, and otherwise it is deleted. If no files are missing, nothing is held.
 
 Terms:
 
@@ -85,7 +86,7 @@ class Held(NamedTuple):
     digest: str
     stamp: Stamp
     is_deleted: bool = False
-    """Whether a task has deleted the name. False if the version was replaced, or was a scratch file."""
+    """Whether the host has reported the name as deleted. False for a replaced version, and for a scratch file."""
 
 
 _Trial: TypeAlias = dict[str, list[Held]]
@@ -165,7 +166,11 @@ class Ledger:
             self._arriving.discard(name)
 
     def is_arriving(self, name: str) -> bool:
-        """Return whether a name is inside :meth:`arriving`, and the ledger has no fetched version of it yet."""
+        """Return whether a fetched file is being put at a name of which the ledger has no record yet.
+
+        :meth:`add` runs inside the block of :meth:`arriving`. Once ``add`` has recorded the name, :meth:`fetched`
+        recognizes the file, so the mark no longer counts.
+        """
         return name in self._arriving and name not in self._fetched
 
     def add(self, name: str, fetched: Fetched, running: frozenset[str], held: Held | None) -> None:
@@ -260,13 +265,18 @@ class Ledger:
             self._trials[remote] = remaining
 
     def hold_scratch(self, remote: Remote, held: Held) -> None:
-        """Hold the copy of a deleted scratch file. It is kept for good if its host fails before the release."""
+        """Make the old version of a scratch file pending, until :meth:`release_scratch` or a failure on its host."""
         with self._lock:
             self._unflushed.add(held.path)
             self._scratch.setdefault(remote, []).append(held)
 
     def release_scratch(self, remote: Remote, *, except_for: list[Held]) -> None:
-        """Release the pending scratch files of a host. ``except_for`` has the newest copies, which stay pending."""
+        """Release the pending scratch files of a host, so that the next :meth:`flush` deletes them.
+
+        The caller does this when all files of the host are back. On a busy host that may never happen, so the caller
+        also does it after each fetch that has held further scratch files. ``except_for`` lists the files that this
+        latest fetch has held. They stay pending, because the files that succeed them may still be missing.
+        """
         with self._lock:
             self._released += set(self._scratch.pop(remote, [])).difference(except_for)
             if except_for:
@@ -334,11 +344,11 @@ class Ledger:
                 self._give_up(held)
 
     def _give_up(self, held: Held) -> None:
-        """Delete a released version. If a task has deleted its name, and not merely renamed it, keep it instead."""
-        # A rename looks like a deletion, plus the arrival of a file with the same content and modification time. If no
-        # such file has arrived, the name counts as unchanged.
-        new_name = self._arrived.get((held.digest, held.stamp.modified), held.name)
-        is_renamed = new_name != held.name and os.path.lexists(new_name)
+        """Delete a released version, or keep it for good if its file was deleted on a host and not merely renamed."""
+        # A host reports a rename as a deletion and a new file. So the file was renamed if a file with the same content
+        # and modification time has arrived under another name, and still exists.
+        arrived_as = self._arrived.get((held.digest, held.stamp.modified), held.name)  # `held.name` if none has arrived
+        is_renamed = arrived_as != held.name and os.path.lexists(arrived_as)
         if held.is_deleted and not is_renamed:
             self.aside.keep(held.path, held.name, "deleted")
             self._deleted_in.add(self._project.shown(directory_of(held.path)))

@@ -16,6 +16,10 @@ A message identifies a file by its *name*, which is its path on the script's mac
 *stamp*, a summary of ``stat``, and with a *digest*, a hash of the content. Both sides remember the last version of each
 file that they have exchanged. That version is the file's *base*, and a *change* is a difference from the base.
 
+A worker process of a host runs tasks in groups called *chunks*. A task that fails may leave a file half written, so
+each change has an *origin*: a rank of how much the change is in doubt. The lowest origin, ``FINISHED``, means that
+nothing has failed. ``Origin`` in ``decisions.py`` lists the higher origins, each with its cause.
+
 A host that shares the script's disk needs no copies, and works *in place*. Of the requests, only :class:`Look` and
 :class:`ListBirths` concern such a host.
 
@@ -55,13 +59,16 @@ class Look(NamedTuple):
     """Asks for a :class:`Report`."""
 
     is_early: bool
-    """Whether tasks may be running. The report then leaves out the files that those tasks are still working on."""
-    follows_crash: bool = False
-    """Whether a worker process has died in the middle of a *chunk*, a group of tasks that it runs one after another.
+    """Whether tasks may be running. The report then holds back the files that those tasks may still be working on:
 
-    An early report leaves out the files that were created since the latest chunk ended. A dead process cannot announce
-    the end of its chunk, so the agent does that for it. Otherwise the results of the chunk's finished tasks would reach
-    the script without their files.
+    * the files that are open for writing;
+    * the files that were created after the latest chunk ended. Each worker process announces the end of its chunks.
+    """
+    follows_crash: bool = False
+    """Whether a worker process has died in the middle of a chunk, and so could not announce the end of that chunk.
+
+    The agent then announces the end itself, so that the report includes the files that the chunk has created. The
+    script needs those files for the results of the tasks that had finished before the crash.
     """
 
 
@@ -71,10 +78,7 @@ class Version(NamedTuple):
     digest: str
     stamp: Stamp
     origin: Origin
-    """Why this version may be incomplete. The origins range from ``FINISHED``, if nothing has failed, to ``ABANDONED``.
-
-    Of two competing versions, the script prefers the version with the lower origin; see ``decisions.py``.
-    """
+    """How much this version is in doubt. Of two competing versions, the script prefers the lower origin."""
     is_written: bool
     """Whether the modification time differs from that of the base. A new file counts as written."""
     mode: int
@@ -150,7 +154,10 @@ class ListBirths(NamedTuple):
     """Whether the files are sent for a new ``map`` or ``submit``.
 
     The new tasks may need a file that a running task has created, such as a checkpoint. So the host then only names the
-    files that are ``contested``, unless it has a single worker; see ``Agent._scratch_names``.
+    files that are ``contested``, and lets the other files go.
+
+    A host with a single worker names the other files too. Its tasks run one at a time, so they often share a fixed
+    temporary name, and that name is not ``contested`` until a task on the receiving host has used it.
     """
 
 
@@ -195,9 +202,12 @@ class Commit(NamedTuple):
     is_last: bool
     """Whether no further commit follows in this run.
 
-    During a run, each result brings its files along. So if a host is lost and returns, its unfetched files must be from
-    failed tasks, and the script does not use them. The last commit ends that assumption: a file that is written later,
-    for example by an exiting worker process, is a valid output.
+    This decides what the script does with the unfetched files of a host that is lost and then reconnects:
+
+    * Lost before the last commit: the script does not use the files. Each successful task's files have come back with
+      its result, so the remaining files belong to tasks that have failed or have run again.
+    * Lost after the last commit: the files are valid outputs. An exiting worker process may have written them, for
+      example.
     """
 
 
