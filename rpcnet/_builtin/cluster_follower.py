@@ -19,10 +19,6 @@ The start of the client has three states. ``enter`` waits until the first state 
     the first round has failed          set                     False
     any round has followed a node       set                     True
 
-The task ``_query_sources`` looks up the seeds. After a failed round, ``_pause`` wakes that task with
-``_query_requested``, and waits briefly for ``_query_finished``. A Trio event cannot be cleared, so each of the two is
-replaced by the task that waits for it.
-
 The rules of this file:
 
 * The client only gives up if its very first round fails, and it was not told to join in the background.
@@ -97,7 +93,11 @@ class ClusterFollower(ClientPorts):
     answers: dict[str, str]
     """Why each seed could not be followed in the first round, by its address."""
     keeps_trying: Sequence[str] | None = None
-    """The addresses to keep trying if the first round fails; None to give up in that case."""
+    """What the client does if the first round fails:
+
+    * None: it gives up, and ``enter`` raises ``JoinError``.
+    * A list of addresses, even an empty list: it joins in the background, with these addresses as its seeds.
+    """
     begins_after: trio.Event | None = None
     """No seed is tried before this event is set. A worker process uses this to wait for its node."""
     config: RpcConfig
@@ -119,9 +119,9 @@ class ClusterFollower(ClientPorts):
     _is_start_decided: trio.Event = attrs.field(factory=trio.Event)
     """Set when a node is followed for the first time, or when the first round has failed."""
     _query_requested: trio.Event = attrs.field(factory=trio.Event)
-    """Asks for an early query of the seed sources."""
+    """Set by ``_pause`` to ask for an early query of the seed sources."""
     _query_finished: trio.Event = attrs.field(factory=trio.Event)
-    """Set when that query has finished."""
+    """Set by ``_query_sources`` when the requested query has finished."""
     _has_begun: bool = False
     """Whether any node has ever sent its complete state."""
     _is_closing: bool = False
@@ -168,19 +168,31 @@ class ClusterFollower(ClientPorts):
         super().close()
         self.hub.close()
 
+    # --- querying the sources of the seeds
+    #
+    # Between two rounds, the main loop (in `_pause`) requests a query from the task `_query_sources`. A Trio event
+    # cannot be cleared, so each request uses up two events:
+    #
+    # 1. `_pause` creates a new `_query_finished`, and sets `_query_requested`.
+    # 2. `_query_sources` wakes up, and creates a new `_query_requested` for the next request.
+    # 3. `_query_sources` queries the sources, updates `seeds`, and sets the `_query_finished` of step 1.
+    # 4. `_pause` has slept meanwhile. It waits up to `_ANSWER_TIMEOUT` longer for that event, and returns.
+    #
+    # If an earlier query is still running at step 1, steps 2 and 3 follow when that query has ended.
+
     async def _query_sources(self) -> None:
         """Query the sources of the seeds at intervals, and whenever a round has failed."""
         while True:
             with trio.move_on_after(_ASK_INTERVAL * self.rng.uniform(0.8, 1.2)):
                 await self._query_requested.wait()
             self._query_requested = trio.Event()
-            # `_pause` may replace this event during the query. It then waits for the next query, and not for this one.
-            query_finished = self._query_finished
+            # Take the event before the query begins, so that this query cannot answer a later request.
+            this_query_finished = self._query_finished
             routes = [Route(self.endpoint, address) for address in await self.book.addresses()]
             # While the client still has two ports, it is not known from which of them a new address should be dialled.
             if routes and len(self.endpoints) == 1:
                 self.seeds = routes
-            query_finished.set()
+            this_query_finished.set()
 
     async def _pause(self, seconds: float) -> None:
         """Wait between two rounds, and let the sources of the seeds be queried meanwhile."""
@@ -222,20 +234,28 @@ class ClusterFollower(ClientPorts):
 
     @enable_ki_protection
     async def _keep_following(self) -> None:
-        """Run one round after another, until cancelled. This is the main loop."""
+        """Run one round after another, until cancelled or until the client gives up. This is the main loop.
+
+        ``_query_sources`` may replace ``seeds`` at any time. If a round is followed by a pause, the seeds that have
+        appeared during that round or pause are the *new seeds*. The next round tries them before the known members.
+        """
         if self.begins_after is not None:
             await self.begins_after.wait()
         new_seeds: list[Route] = []
         while True:
-            old_addresses = {seed.address for seed in self.seeds}  # To recognize new seeds after the pause.
+            addresses_before_round = {seed.address for seed in self.seeds}
             has_followed = await self._round(self._routes(first=new_seeds))
-            new_seeds = []
+            new_seeds = []  # A seed counts as new for one round only.
+
+            # A round that follows a node decides the start, in `_note_following`. So if the start is still undecided,
+            # this was the first round, and it has followed no node.
             has_first_round_failed = not self._is_start_decided.is_set()
             if has_first_round_failed:
                 self._is_start_decided.set()
                 if self.keeps_trying is None:
-                    return
+                    return  # The client gives up: `enter` raises `JoinError`.
                 self._settle_on_one_port(self.keeps_trying)
+
             # Start the next round immediately if this round has followed a node for a while. Otherwise back off.
             now = trio.current_time()
             if has_followed and now - self._followed_since >= _MIN_FOLLOWED:
@@ -243,12 +263,13 @@ class ClusterFollower(ClientPorts):
             else:
                 self._rounds.failed(_ROUNDS, _NONE_FOLLOWED, now)
                 await self._pause(self._rounds.pause(_ROUNDS, now))
-                new_seeds = [seed for seed in self.seeds if seed.address not in old_addresses]
+                new_seeds = [seed for seed in self.seeds if seed.address not in addresses_before_round]
 
     def _settle_on_one_port(self, addresses: Sequence[str]) -> None:
-        """Choose between the IPv4 and the IPv6 port, although no node has answered.
+        """Keep either the IPv4 or the IPv6 port although no node has answered, and make ``addresses`` the seeds.
 
-        The client is about to be created, and can only use one port. IPv4 is preferred, because nodes default to it.
+        The choice cannot wait for an answer: when ``enter`` returns, ``connect_cluster`` creates the application's
+        ``ClusterClient``, which can only use one port. IPv4 is preferred, because nodes default to it.
         """
         # An IPv6 address starts with a bracket, and False sorts before True.
         self.keep_only(min(self.endpoints, key=lambda endpoint: endpoint.address.startswith("[")))
@@ -389,18 +410,21 @@ class ClusterFollower(ClientPorts):
         log.log(level, "the cluster is not followed through %s: %s", route.name or route.address, answer)
 
     def _apply(self, report: ClusterReport, source: str) -> None:
-        """Apply one report of the followed node: post the new snapshot, and then publish the resulting events."""
+        """Apply one report of the followed node: post the new snapshot, handle each event, and post the new loads."""
         events = self._followed.take(report, source, trio.current_time())
         self.bus.post(self._followed.snapshot())
-        # Update the members' loads with each event. After a complete state, the node sends all loads again. So the old
-        # loads are then discarded, and the update starts from `NO_REPORTS`, the empty table.
+
+        # Choose the table of the members' loads that the events will update. None always means "start from the empty
+        # table", `NO_REPORTS`. A complete state starts from there, because the node then sends all loads again. The
+        # very first report does too, because the bus has no table yet.
         loads = None if report.kind is ReportKind.LAST_PIECE else self.bus.latest(ReportedLoads)
         for event in events:
             loads = (loads or NO_REPORTS).after(event)
-            self.hub.publish(event)
+            self.hub.publish(event)  # Tell the application.
+            # If the event is about the loss of a member, the client itself reacts too.
             self._close_connections(event)
             if isinstance(event, (NodeSuspected, NodeFailed)):
-                self._has_lost_node.set()
+                self._has_lost_node.set()  # Wakes `_find_larger_side`.
         self.bus.post(loads or NO_REPORTS)
 
     def _close_connections(self, event: ClusterEvent) -> None:

@@ -1,9 +1,15 @@
 """The object that ``stub()`` returns, for async and blocking clients alike.
 
 A handler makes a stub for each call, as in ``current_node().stub(Store).product(sku)``, so the cost of a stub must not
-depend on the number of its methods. The rules of this file:
+depend on the number of its methods. There are two kinds of stubs:
 
-* A stub makes a method when that method is first used, and keeps it as an ordinary attribute.
+* ``stub()`` returns a :class:`LazyStub`, which starts without methods. Its class is a subclass that :func:`stub_class`
+  creates for the service.
+* Copying or unpickling a lazy stub gives a plain :class:`Stub`, which holds all of its methods from the start.
+
+The rules of this file:
+
+* A lazy stub makes a method when that method is first used, and keeps it as an ordinary attribute.
 * Every stub is a new object, so patching one stub changes no other stub.
 * ``vars``, ``dir``, copies, protocols and mocks must see all methods. Some of these tools look without running any
   code, so ``__getattr__`` would not do. Instead, each service gets a class with a descriptor for each method.
@@ -40,6 +46,8 @@ class LazyStub(Stub):
         make_method: returns a method, given its name.
     """
 
+    # The slot keeps `_make_method` out of `__dict__`, and so out of `vars(stub)` and of copies. A stub still has a
+    # `__dict__` for its methods, because the base class has no slots.
     __slots__ = ("_make_method",)
     _service: str
     """The name of the service."""
@@ -61,11 +69,18 @@ class LazyStub(Stub):
 
     def __reduce__(self) -> tuple[object, ...]:
         """Copy or pickle it as a plain stub, because its own class cannot be imported."""
+        # The copy starts as a `Stub` without methods, and then receives `vars(self)` as its attributes.
         return Stub, (self._service, {}), vars(self)
 
 
 class _UnusedMethod(functools.partial[Any]):
-    """A descriptor that makes a method at its first use. It is a ``partial``, so that mocks see whether it is async."""
+    """A descriptor that makes a method at its first use.
+
+    ``Mock(spec=stub)`` asks ``iscoroutinefunction`` which methods are async. Newer versions of Python do not run
+    ``__get__`` for that, and so ask about the descriptor itself. For a ``partial``, ``iscoroutinefunction`` examines
+    the wrapped function. So the descriptor is a ``partial`` of ``_awaited`` if the method is async, and otherwise of
+    ``_plain``.
+    """
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name

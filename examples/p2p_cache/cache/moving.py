@@ -4,15 +4,15 @@ Each key *belongs* on a few nodes, its replicas; see ``peers.py``. For example, 
 key. A node that has the key asks the new node whether it lacks that version, and sends the entry. If the sender is no
 longer a replica itself, it then drops its own copy.
 
-The rules of this file:
+The rules of this file, in which "this node" is always the local node:
 
 * Versions are sent first, and values only to nodes that lack them. So after a small change, little data is sent.
 * An entry that does not belong on this node is dropped only when all nodes on which it belongs have it.
-* If a node cannot be reached, a *hint* is recorded (hinted hand-off): a note that this node has missed this key. The
-  move is retried with exponential backoff, until the node answers or has left the cluster.
-* A hint has no value. When the node is reachable again, it gets the entry that is current then.
-* A node that stores an entry in place of a replica also records a hint. So the write reaches that replica even if the
-  node that has made it dies.
+* If a replica cannot be reached, this node records a *hint* (hinted hand-off): a note that the replica has missed a
+  key. The move is retried with exponential backoff, until the replica answers or has left the cluster.
+* A hint holds only the key. When the replica is reachable again, it gets the entry that is current then.
+* If this node stores an entry in place of a replica, it also records a hint. So the write reaches that replica even if
+  the node that has made the write dies.
 * There are at most ``max_hints``; beyond that, the oldest hints are discarded. Reading such a key then repairs it.
 """
 
@@ -164,16 +164,17 @@ class Mover:
         peers = self._peers
         entries = {key: entry for key in keys if (entry := self._store.peek(key, now)) is not None}
         places = {key: peers.places(key) for key in entries}
-        others = by_node(
+        keys_by_replica = by_node(
             {key: [node_id for node_id in node_ids if node_id != peers.node.id] for key, node_ids in places.items()}
         )
-        # Offer each other replica its entries. `having` gets the nodes that have answered, and so have them now.
-        work = {node_id: {key: entries[key] for key in missing} for node_id, missing in others.items()}
-        having, failures = await peers.ask(work, _bring_up_to_date, timeout=peers.call_timeout)
+        # Offer each other replica all entries that belong on it. `_bring_up_to_date` sends only those that it lacks.
+        offers = {node_id: {key: entries[key] for key in offered} for node_id, offered in keys_by_replica.items()}
+        # `having` holds the replicas that have answered, and so now have all entries of their offer.
+        having, failures = await peers.ask(offers, _bring_up_to_date, timeout=peers.call_timeout)
         for node_id in having:
             self._hints.answered(node_id)
         for node_id in failures:
-            self.miss(node_id, work[node_id])
+            self.miss(node_id, offers[node_id])
         # Drop a key if all of its replicas have it. This node has not asked itself, and so is never in `having`. So it
         # keeps the keys of which it is a replica.
         for key, node_ids in places.items():
