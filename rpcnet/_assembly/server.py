@@ -168,6 +168,9 @@ class ServerAssembly:
     read_clock: Callable[[], float]
     """Returns the Trio time of this server, in any task or thread."""
 
+    # The table of handlers has the application's services and the built-in ones. When `health`, `_host` and the
+    # built-in services are created, the endpoint, the clock and the table do not exist yet. So these parts get
+    # functions that look them up later.
     def __init__(
         self,
         owner: object,
@@ -191,8 +194,6 @@ class ServerAssembly:
         self.pools = tuple(entry for entry in entries if isinstance(entry, ProcessPool))
         self._services = [entry for entry in entries if not isinstance(entry, ProcessPool)]
 
-        # Build the table of handlers, from the application's services and the built-in ones.
-        # The endpoint, the clock and the table do not exist yet, so the parts get functions that look them up later.
         self.health = HealthState(self._draining)
         standard = [HealthService(self.health), ReflectionService(lambda: self.table.definitions, self._list_code)]
         configure_logs(config.rpc.log_metadata)
@@ -202,8 +203,6 @@ class ServerAssembly:
         # The methods of a pool are only added to the table when its worker processes have started.
         self.table = HandlerTable(served, config.rpc, self._host, settings["middleware"], is_complete=not self.pools)
         self.health.know(self.table.service_names)
-
-        # The worker processes, and the versions of the code that they and this process run.
         self._processes = self._create_pools()
         """Runs the worker processes of all ``pools``; None if there is no pool."""
         self._own_code: dict[int, Code] = {}

@@ -473,20 +473,18 @@ class Values:
             return total
         raise InvalidInput(f"expected {show(kind)}, a sum of {', '.join(names)}, got {_got(value)}")
 
+    # In a union with tags, the first of these steps that applies chooses the member:
+    #
+    # 1. The input is `[tag, value]`, and so names the member.
+    # 2. Only one member accepts the input.
+    # 3. The input is a list or an object, and the union is *overlapping*: some members have the same Python class, as
+    #    in `list[int] | list[float]`. The first member that accepts the input normally wins.
+    # 4. Only one of the accepting members has the exact JSON type of the input. For a person, this step only applies
+    #    to a number such as `2.0`.
+    #
+    # If no step applies, the input is invalid.
     def _union_from_json(self, value: Any, kind: TypeSchema) -> Any:
-        """Convert the value of a union. If the union has tags, the result is ``[tag, converted value]``.
-
-        In a union with tags, the first of these steps that applies chooses the member:
-
-        1. The input is ``[tag, value]``, and so names the member.
-        2. Only one member accepts the input.
-        3. The input is a list or an object, and the union is *overlapping*: some members have the same Python class, as
-           in ``list[int] | list[float]``. The first member that accepts the input normally wins.
-        4. Only one of the accepting members has the exact JSON type of the input. For a person, this step only applies
-           to a number such as ``2.0``.
-
-        If no step applies, the input is invalid.
-        """
+        """Convert the value of a union. If the union has tags, the result is ``[tag, converted value]``."""
         if self._attempts is None and type(value) in (list, dict):
             # This is the outermost union, so start a cache for `_outcome`. Other threads may use this `Values` too, so
             # the conversion continues in a copy of it, which has the cache.

@@ -156,6 +156,13 @@ class PortPump(Corkable):
         on_refused: takes addresses that the network reports as not listening; None to ignore them.
         connected: returns the addresses of the peers that this side has dialled or verified; these are never limited.
 
+    The reading role goes through these states, as 1 -> 2 -> 1 or as 1 -> 2 -> 3 -> 1::
+
+      state                                           _offering_reader  _role_is_taken  ended by
+      1. the pump's own reader reads                  None              False           the end of a burst
+      2. that reader offers the role, in `on_calls`   its task          False           `take_reading`, or return
+      3. another task reads, and that reader sleeps   its task          True            `release_reading`
+
     The pump is the one object that all sessions of a port share. So it also holds some shared state that it does not
     use itself: ``expiries``, ``code_watchers``, ``known_code`` and ``explain``.
     """
@@ -192,12 +199,6 @@ class PortPump(Corkable):
         self._read = 0  # This and the next two are counters for `statistics`.
         self._dropped = 0
         self._flushes = 0
-        # The reading role goes through these states, as 1 -> 2 -> 1 or as 1 -> 2 -> 3 -> 1:
-        #
-        #   state                                           _offering_reader  _role_is_taken  ended by
-        #   1. the pump's own reader reads                  None              False           the end of a burst
-        #   2. that reader offers the role, in `on_calls`   its task          False           `take_reading`, or return
-        #   3. another task reads, and that reader sleeps   its task          True            `release_reading`
         self._role_is_taken = False
         self._offering_reader: trio.lowlevel.Task | None = None
         self._parked_flusher: trio.lowlevel.Task | None = None  # The flusher, while it sleeps.

@@ -167,6 +167,9 @@ class MembershipTask:
         rng: the node's random generator.
     """
 
+    # After a restart of this task, the node's own record gets the next incarnation. The incarnation is the version of
+    # the record, which a node raises to refute a suspicion. So to other nodes, the restart looks like a harmless
+    # refutation.
     def __init__(
         self,
         *,
@@ -190,8 +193,6 @@ class MembershipTask:
         )
         own_record = local
         if last is not None:
-            # The incarnation is the version of the record, which a node raises to refute a suspicion. So to other
-            # nodes, the restart of this task looks like a harmless refutation.
             own_record = attrs.evolve(last.local, incarnation=last.local.incarnation + 1)
         self._swim = SwimMachine(
             local=own_record,

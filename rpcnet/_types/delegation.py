@@ -186,6 +186,12 @@ def _has_field_serializer(cls: Any, name: str) -> bool:
     return any({name, "*"} & set(serializer.info.fields) for serializer in serializers)
 
 
+# A `@field_serializer` only runs as part of the serializer of the whole class. So `dump` has three cases:
+#
+#   the field has                            serializer of   is given      returns
+#   no `@field_serializer`                   the adapter     the value     the data
+#   a `@field_serializer` in a RootModel     the class       the object    the data
+#   a `@field_serializer` in other classes   the class       the object    {name: the data}
 def delegated(cls: Any, field: Field) -> Field:
     """Return a field of a pydantic class as a delegated field; unchanged if pydantic cannot or must not convert it.
 
@@ -206,12 +212,6 @@ def delegated(cls: Any, field: Field) -> Field:
         return field
 
     by_alias = getattr(cls, "__pydantic_custom_init__", False)  # A class with its own `__init__` only reads aliases.
-    # A `@field_serializer` only runs as part of the serializer of the whole class. So `dump` has three cases:
-    #
-    #   the field has                            serializer of   is given      returns
-    #   no `@field_serializer`                   the adapter     the value     the data
-    #   a `@field_serializer` in a RootModel     the class       the object    the data
-    #   a `@field_serializer` in other classes   the class       the object    {name: the data}
     uses_class = _has_field_serializer(cls, name)
     returns_dict = uses_class and not is_root_model(cls)
     read = field_reader(cls)

@@ -219,6 +219,9 @@ class RetryState:
         n_attempts = self.failures - len(self._draining) - self._excused_while_waiting + self.hedges + 1
         return n_attempts < self._policy.max_attempts and self._budget.tokens >= 1
 
+    # This method has three steps. It decides whether the failed attempt is excused, and counts the attempts that are
+    # not. It then decides whether another attempt is allowed, and can help. Finally, it chooses the backoff, and pays
+    # for the retry from the budget.
     def on_failure(
         self,
         error: BaseException,
@@ -247,7 +250,6 @@ class RetryState:
             self._waits_until = now + self._wait_for_worker
         self.failures += 1
 
-        # Decide whether this attempt is excused, and count the attempts that are not.
         waits_for_workers = now < self._waits_until
         reached_no_handler = isinstance(error, (Unavailable, Unauthenticated)) and error.never_ran
         if _is_from_drain(error) and self._avoided and self._avoided[-1] not in self._draining:
@@ -262,7 +264,6 @@ class RetryState:
         if waits_for_workers:
             counted -= self._excused_while_waiting
 
-        # Decide whether another attempt is allowed, and can help.
         policy = self._policy
         if is_doubtful(error):
             is_hopeless = prospect is Prospect.NONE or (prospect is Prospect.ONCE and self._has_doubted)
@@ -275,7 +276,6 @@ class RetryState:
         if is_exhausted or is_disabled or not is_useful:
             return None
 
-        # Choose the backoff, and pay for the retry from the budget.
         delay = rng.random() * policy.backoff(self.failures)
         # The retry of a job takes nothing from the budget, but ``budget_burst=0`` still turns such retries off.
         is_free = is_excused or (prospect is Prospect.JOB and policy.budget_burst > 0)

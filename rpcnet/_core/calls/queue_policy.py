@@ -20,10 +20,13 @@ The rules of this file:
 In a lasting overload, these rules alone would keep the queue so long that every call only just meets its deadline. Such
 a *standing* queue adds delay but no throughput (Nichols and Jacobson, "Controlling Queue Delay", 2012):
 
-* A queue counts as standing if it has not been empty for a whole timeout, and still refuses calls.
+* A queue becomes standing when it refuses a call although it has not been empty for a whole timeout. From then on,
+  "standing" names a mode of the policy, which lasts even if the queue runs empty for a moment.
 * A standing queue is *kept short*: each method may only queue a tenth of a second of work, and further calls are
   refused even if they would be in time. The limit is per method, so an expensive method cannot crowd out a cheap one.
-* The limit ends when it leaves servers idle, or when no call has been refused for a while.
+* The limit spares calls with a much longer timeout than the calls that were late, because the overload does not affect
+  their callers. It also spares calls that an earlier review has kept, so the queue shrinks by refusing new arrivals.
+* The queue stops standing when the limit leaves servers idle, or when no call has been refused for a while.
 """
 
 from __future__ import annotations
@@ -42,7 +45,10 @@ _UNKNOWN = Cost()
 _MARGIN = 0.05
 """The share of a timeout that is left for the network and for errors of the prediction."""
 _SHORT_QUEUE = 0.1
-"""Seconds of work that one method may have in a standing queue."""
+"""Seconds of work that one method may have in a standing queue.
+
+The same number is also the idle budget: the queue stops standing once ``QueuePolicy._idle`` exceeds it.
+"""
 _SIMILAR_TIMEOUT = 1.25
 """The limit of a standing queue applies to calls with up to this multiple of the timeout of the refused calls."""
 _CALM_AFTER = 1.0
@@ -70,17 +76,17 @@ C = TypeVar("C", bound=WaitingCall)
 class QueuePolicy:
     """The policy of one queue.
 
-    An overload takes the queue through these states. The *timeout* is that of the call that is being judged.
+    An overload takes the queue through three states. The *timeout* is that of the call that is being judged.
 
     1. *Empty*, after :meth:`on_empty`: ``_busy_since`` is infinite.
     2. *New*: the next review sets ``_busy_since``. For the share ``GRACE`` of the timeout, no call is refused, unless
        the last refusal (``_refused_at``) was within ``_CALM_AFTER``.
     3. *Busy*: the calls that would be late are refused.
-    4. *Standing*: a call was refused a whole timeout after ``_busy_since``, so ``_judge`` has set
-       ``_standing_timeout``. Calls that would be in time are now refused too, to keep the queue short.
 
-    A standing queue may run empty, and still counts as standing. Only ``_begin_review`` ends that state: when servers
-    have been idle for too long (``_idle``), or when the refusals have stopped.
+    *Standing* is a mode in addition to these states, in which calls that would be in time are refused too, to keep the
+    queue short. ``_judge`` turns the mode on when a busy queue refuses a late call a whole timeout after
+    ``_busy_since``. :meth:`on_empty` does not turn it off, so a queue can be both empty and standing. Only
+    ``_begin_review`` does: when servers have been idle for too long (``_idle``), or when the refusals have stopped.
 
     Args:
         servers: how many calls run at once.
@@ -107,7 +113,12 @@ class QueuePolicy:
         (0.55 - 0.05) * 0.2 = 0.1. The queue is no longer kept short once the total exceeds ``_SHORT_QUEUE``.
         """
         self._standing_timeout = 0.0
-        """The longest timeout of the calls that a standing queue has refused; 0 if the queue is not standing."""
+        """The longest timeout of the late calls that have shown the queue to be standing. It has three roles:
+
+        * It is the flag of the mode: the value is 0 unless the queue is standing.
+        * Multiplied by ``_SIMILAR_TIMEOUT``, it is the longest timeout of a call to which the limit applies.
+        * It is the time without a refusal after which the queue stops standing, unless ``_CALM_AFTER`` is longer.
+        """
         self.review_at: float = -math.inf
         """The earliest time for the next review."""
 
@@ -216,10 +227,12 @@ class QueuePolicy:
                 self._standing_timeout = max(self._standing_timeout, timeout)
             return True
 
-        # The call would be in time. The overload only affects it if the queue is standing, and if the call has not much
-        # more time than the refused calls. While the queue is not standing, the right side is 0.
+        # The call would be in time, so it is only refused to keep a standing queue short. A caller with much more time
+        # than the late calls had is not affected by the overload. While the queue is not standing, `_standing_timeout`
+        # is 0, so no caller is affected.
         is_affected = timeout <= self._standing_timeout * _SIMILAR_TIMEOUT
-        # To keep the queue short, refuse the call if it is new since the last review and its method has queued enough.
+        # A call that arrived before the last review was admitted by that review, and keeps its place while it is in
+        # time. `ahead` only counts the call's own method, so that an expensive method cannot crowd out a cheap one.
         return is_affected and since >= self._reviewed_at and ahead > _SHORT_QUEUE
 
 

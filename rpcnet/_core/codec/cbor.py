@@ -355,6 +355,27 @@ def _load_stream(data: bytes, trailer: Trailer | None, **options: Any) -> Any:
 # * `load_long` takes the precautions: it counts the values of a bulky message, and checks the keys of long maps. It
 #   then calls `load`, or `_load_stream` with the same options (`load.keywords`).
 # * `load` is one call of cbor2 with the strict options.
+#
+# The arguments of `reader`:
+#
+# * `max_depth`: how deep lists and maps may nest.
+# * `other_keys`: whether maps may have keys other than text and bytes.
+# * `arrays`: whether typed arrays are accepted.
+# * `buffers`: whether long strings of bytes may be returned as `memoryview`, which avoids a copy.
+# * `max_values`: how many values a bulky message may have; `read` raises `TooManyValues` for more.
+# * `trailer`: the second item to look for.
+#
+# `read` has special cases for three types of body:
+#
+# * `ReceivedParts` is a long message that is still in the pieces in which it arrived.
+# * `LongBody` is a long message in one piece of memory; see typed_arrays.py.
+# * `Spliced` is a request, plus parts that the receiver has kept from earlier.
+#
+# cbor2 would copy the long strings of a `LongBody` or a `Spliced`. So cbor2 reads `rest`, which has a tag in the place
+# of each such string. `put_back` has the decoder that turns the tag into its string again.
+#
+# A message of up to `max_short_bytes` needs no precautions, because it cannot be bulky. With `other_keys`, it must also
+# be too short for more than `MAX_COLLISIONS` map entries, each of which takes at least two bytes.
 def reader(
     *,
     max_depth: int,
@@ -364,19 +385,8 @@ def reader(
     max_values: int = MAX_VALUES,
     trailer: Trailer | None = None,
 ) -> Callable[[bytes], Any]:
-    """Return a function that decodes one item, or raises one of ``CBOR_ERRORS``.
-
-    Args:
-        max_depth: how deep lists and maps may nest.
-        other_keys: whether maps may have keys other than text and bytes.
-        arrays: whether typed arrays are accepted.
-        buffers: whether long strings of bytes may be returned as ``memoryview``, which avoids a copy.
-        max_values: how many values a bulky message may have; the function raises ``TooManyValues`` for more.
-        trailer: the second item to look for.
-    """
+    """Return a function that decodes one item, or raises one of ``CBOR_ERRORS``."""
     decoders = _WITH_ARRAYS if arrays else _DECODERS
-    # A message up to this length needs no precautions, because it cannot be bulky. With `other_keys`, it must also be
-    # too short for more than `MAX_COLLISIONS` map entries, each of which takes at least two bytes.
     max_short_bytes = 2 * MAX_COLLISIONS if other_keys else BULKY_BYTES
     load = functools.partial(
         cbor2.loads,
@@ -411,16 +421,12 @@ def reader(
         return decode()
 
     def read(body: bytes | bytearray | ReceivedParts | Spliced) -> Any:
-        if type(body) is ReceivedParts:  # A long message that is still in the pieces in which it arrived.
+        if type(body) is ReceivedParts:
             string = None if buffers else body.only_string()  # A message that is a single string needs no decoder.
             if string is not None:
                 return string
             body = body.joined()
-        # A `LongBody` is a long message in one piece of memory; see typed_arrays.py. A `Spliced` is a request, plus
-        # parts that the receiver has kept from earlier.
         if type(body) is not bytes and isinstance(body, (LongBody, Spliced)):
-            # cbor2 would copy the long strings. So it reads `rest`, which has a tag in the place of each such string.
-            # `put_back` has the decoder that turns the tag into its string again.
             rest, put_back = body.cut_out(buffers=buffers)
             # A string can be put back only once, so the message may only be decoded twice if nothing was cut out.
             is_whole = len(rest) == len(body)

@@ -97,23 +97,24 @@ def _with_remedy(field: Field, conversion: Conversion) -> Conversion:
     return Conversion(conversion.exact, pack, conversion.unpack) if is_narrowed else conversion
 
 
+# The kind of class determines how the fields are read, and what else is done:
+#
+#     kind of class    fields are read from    the round trip is checked    unset fields are listed
+#     pydantic model   `content`               yes (`is_validated`)         yes (`knows_unset`)
+#     other pydantic   `content`               yes (`is_validated`)         no
+#     msgspec          `content`               yes (`is_validated`)         no
+#     typed dict       `content`               no                           no
+#     any other        the attributes          no                           no
+#
+# `content` is the dict from `model.content`. It has the declared fields by name, the dict of the extra fields
+# under `EXTRA_KEY`, and the names of the unset fields under `UNSET_KEY`.
+#
+# `pack` begins with the fields that the constructor takes. A field only has `may_be_absent` in classes that have a
+# `content`, such as typed dicts, so `name in content` never meets None.
 def _packer(
     cls: type, members: _Members, extra: Conversion | None, model: Model, rebuilder: Rebuilder, *, lists_unset: bool
 ) -> Callable[[Any], dict[str, Any]]:
-    """Return the function that packs an object. It runs for every object, so all decisions are prepared here.
-
-    The kind of class determines how the fields are read, and what else is done::
-
-        kind of class    fields are read from    the round trip is checked    unset fields are listed
-        pydantic model   `content`               yes (`is_validated`)         yes (`knows_unset`)
-        other pydantic   `content`               yes (`is_validated`)         no
-        msgspec          `content`               yes (`is_validated`)         no
-        typed dict       `content`               no                           no
-        any other        the attributes          no                           no
-
-    ``content`` is the dict from ``model.content``. It has the declared fields by name, the dict of the extra fields
-    under ``EXTRA_KEY``, and the names of the unset fields under ``UNSET_KEY``.
-    """
+    """Return the function that packs an object. It runs for every object, so all decisions are prepared here."""
     is_dict = is_typed_dict(cls)
     same = same_classes(cls)  # For the generic pydantic model `Page[int]`, this has `Page`.
     is_validated = model.is_validated  # True for the classes of pydantic and msgspec.
@@ -136,8 +137,6 @@ def _packer(
             raise Mismatch.of_class(cls, value)
         content: Any = _guarded(cls, model.content, value) if has_content else None
 
-        # First come the fields that the constructor takes. A field only has `may_be_absent` in classes that have a
-        # `content`, such as typed dicts, so `name in content` never meets None.
         packed = {}
         for name, may_be_absent, exact, pack_field in constructor_fields:
             if not may_be_absent or name in content:

@@ -430,15 +430,21 @@ _LONG = 5000
 """A container in plain data with more elements than this is measured before its elements are checked."""
 
 
+# One recursive function, `check`, both packs and unpacks. It distinguishes four kinds of values:
+#
+# 1. A plain scalar is returned unchanged.
+# 2. An instance of a builtin's subclass, such as an `IntEnum`, becomes that builtin, and is checked again.
+# 3. Any other value that is not a container, such as an array or a buffer, is converted or rejected by `_other`.
+# 4. A list, tuple or dict is checked element by element.
+#
+# The sender adds the elements of each container to `tally`, the count of values in the whole message. `_large_plain`
+# has three cases, and is only called if one of them applies, which saves a call:
+#
+# * The message has too many values for the event loop, so packing must start again in a thread.
+# * This code runs in that thread (`is_for_bulky`), and must copy the container.
+# * The container is so long that it may exceed the size limit.
 def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -> Conversion:
     """Return the conversion of ``Any``, which accepts plain data and arrays.
-
-    One recursive function, ``check``, both packs and unpacks. It distinguishes four kinds of values:
-
-    1. A plain scalar is returned unchanged.
-    2. An instance of a builtin's subclass, such as an ``IntEnum``, becomes that builtin, and is checked again.
-    3. Any other value that is not a container, such as an array or a buffer, is converted or rejected by ``_other``.
-    4. A list, tuple or dict is checked element by element.
 
     Args:
         max_depth: how deep containers may nest.
@@ -465,13 +471,8 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
         if levels_left == 0:
             raise Mismatch(f"nests deeper than {max_depth} levels, the limit of max_depth")
 
-        # The value is a container. The sender adds its elements to `tally`, the count of values in the whole message.
         if is_sent:
             sizer.tally.count += len(value)
-            # `_large_plain` has three cases, and is only called if one of them applies, which saves a call:
-            # - The message has too many values for the event loop, so packing must start again in a thread.
-            # - This code runs in that thread (`is_for_bulky`), and must copy the container.
-            # - The container is so long that it may exceed the size limit.
             if sizer.tally.count > sizer.max_count or sizer.is_for_bulky or len(value) > _LONG:
                 value = _large_plain(value, sizer)
         # If any key is not a plain scalar, convert the keys. `paced` yields the keys of a long dict, and lets other

@@ -107,6 +107,12 @@ class RecordIntake:
         """Seconds for which a refresh counts: three refresh intervals."""
         return _LEASE * self._own.refresh_interval
 
+    # A record that may be about a node that is long gone must be verified first. But when hundreds of nodes start at
+    # once on a busy machine, most news arrives late. So a new node verifies only a few gossiped records, and none in a
+    # large cluster. It drops the others, and lets its next exchange come sooner.
+    #
+    # A record that needs no verification is merged, and the news is passed on. The received bytes are reused for that,
+    # unless the merge has changed the record, or accusations must be added.
     def receive(
         self,
         record: MemberRecord,
@@ -129,9 +135,6 @@ class RecordIntake:
         is_unknown_suspect = member is None and record.state is NodeState.SUSPECT
         is_old_arrival = is_arrival and origin.age and origin.age > self._fresh_age  # An age of 0.0 is always fresh.
         if is_unknown_suspect or is_old_arrival:
-            # The record may be about a node that is long gone, so it must be verified first. But when hundreds of nodes
-            # start at once on a busy machine, most news arrives late. So a new node verifies only a few gossiped
-            # records, and none in a large cluster. It drops the others, and lets its next exchange come sooner.
             is_crowded = self._roster.n_present > MUCH_NEWS or len(self._checks) >= _MAX_CHECKS_IF_NEW
             is_dropped = encoded and is_crowded and self._syncs.is_new(origin.at)
             if is_dropped:
@@ -160,8 +163,6 @@ class RecordIntake:
         member = self._roster[record.id]
         self._store.update(record.id, old_digest, member.record.digest, origin.at)
 
-        # Pass the news on. The received bytes are reused, unless the merge has changed the record, or accusations must
-        # be added.
         is_withheld = is_quiet or self._can_skip(
             record, old, origin.at, is_gossiped_arrival=is_arrival and bool(encoded)
         )

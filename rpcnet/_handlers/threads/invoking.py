@@ -57,6 +57,11 @@ def offloading(
     return lambda call, arguments: threads.start(call, name, called, (function, call, arguments))
 
 
+# If the results are a stream, `run_with_streams` calls `send_from_thread`, which raises three sorts of errors:
+#
+# 1. An error of the handler. The thread has already captured it into `failures`.
+# 2. An error of sending, which `run_with_streams` captures.
+# 3. Trio's `RuntimeError`, if no thread could be started. The handler has then neither started nor failed.
 def in_thread(
     codec: MethodCodec,
     function: Callable[..., Any],
@@ -105,10 +110,6 @@ def in_thread(
                 # `called` captures the handler's errors and never raises them, so Trio could not start a thread.
                 raise no_thread(call, error) from error
 
-        # The results are a stream. `send_from_thread` raises three sorts of errors:
-        # 1. An error of the handler. The thread has already captured it into `failures`.
-        # 2. An error of sending, which is captured below.
-        # 3. Trio's `RuntimeError`, if no thread could be started. The handler has then neither started nor failed.
         failures: list[Captured[T]] = []
         on_error = partial(_add_failure, failures, capture)
         try:
