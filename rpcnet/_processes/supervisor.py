@@ -1,6 +1,6 @@
 """Keeps the worker processes of a pool running, replaces them when necessary, and chooses a process for each call.
 
-A pool has a fixed number of *slots* (:class:`_Slot`), each with an index. One Trio task keeps each slot filled, and the
+A pool has a fixed number of *slots* (:class:`Slot`), each with an index. One Trio task keeps each slot filled, and the
 next process in a slot is the *successor* of the one before. ``process.py`` has the states of a process.
 
 For example, the task of slot 0 starts a process, and :meth:`PoolSupervisor.choose` gives it calls once it is ready. If
@@ -76,7 +76,6 @@ from trio.lowlevel import ParkingLot, enable_ki_protection
 
 from rpcnet._core.balancing.affinity import first_uncrowded, process_order
 from rpcnet._core.balancing.ejections import KEYS_STAY
-from rpcnet._core.scheduling.messages import PATIENT_AFTER
 from rpcnet._handlers.method_slots import Usage
 from rpcnet._handlers.processes.app_metrics import Family
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT
@@ -99,6 +98,7 @@ from .json_descriptions import JsonDescriptions
 from .launching import Launcher, spawn
 from .logs import log_levels
 from .placement import Placement
+from .pool_slot import Slot
 from .process import Route, SentCall, State, WorkerProcess, why_not_started
 from .process_socket import Message
 from .random_states import RandomStates
@@ -117,64 +117,6 @@ _STABLE_AFTER = 10.0
 """A process that has been ready for this many seconds resets the backoff of restarts."""
 _MAX_FAILED_STARTS = 5
 _MAX_RECENT_CODE = 16
-
-
-@attrs.define(eq=False)
-class _Slot:
-    """A position in the pool, which processes with the same index fill one after another.
-
-    The slot's task, ``PoolSupervisor._keep_filled``, repeats these steps:
-
-    1. It clears ``is_stale``, adds 1 to ``starts``, and starts a process.
-    2. It waits for the outcome, and adds 1 to ``finished_starts``. There are three outcomes:
-
-       * Ready: ``current`` becomes ``previous`` and is retired, and the new process becomes ``current``.
-         ``failed_starts`` returns to 0.
-       * Failed: the new process becomes ``last_failed``, and ``failed_starts`` grows. ``current`` may keep serving.
-       * Given up for a newer reload or for the shutdown: none of these fields changes.
-
-    3. It waits until ``_replace`` sets ``is_stale``, or until the slot is not serving. If the slot is not serving, the
-       task also sleeps for ``pause``.
-    """
-
-    index: int
-    current: WorkerProcess | None = None
-    """The latest process that has become ready. It may have ended since."""
-    previous: WorkerProcess | None = None
-    """The predecessor of the current process, which may still be finishing its calls."""
-    last_failed: WorkerProcess | None = None
-    """The latest process that could not start."""
-    starts: int = 0
-    """How many starts have begun."""
-    finished_starts: int = 0
-    """How many starts have succeeded or failed."""
-    failed_starts: int = 0
-    """How many starts have failed in a row."""
-    restarts: int = 0
-    """How many starts were needed because of a failure, for the statistics."""
-    pause: float = 0.0
-    """The seconds of the latest pause before a restart."""
-    start_seconds: float = 0.0
-    """How long the last start has taken."""
-    is_stale: bool = False
-    """Set to make the slot's task start a successor, although the current process still serves."""
-
-    @property
-    def longest_start(self) -> float:
-        """The seconds within which a start is expected to end: a fixed allowance, plus twice the last start's time.
-
-        A longer start may hang.
-        """
-        return PATIENT_AFTER + 2 * self.start_seconds
-
-    @property
-    def is_serving(self) -> bool:
-        return self.current is not None and self.current.state is State.READY
-
-    @property
-    def was_recycled(self) -> bool:
-        """Whether the current process has exited because it was told to, and no start has failed since."""
-        return self.current is not None and self.current.has_stopped_on_request and not self.failed_starts
 
 
 class PoolSupervisor:
@@ -255,8 +197,8 @@ class PoolSupervisor:
     def _init_processes(self) -> None:
         """Create the empty slots, and the helpers that look at the processes."""
         workers = self.settings.workers
-        self._slots = [_Slot(index) for index in range(workers)]
-        self._failing: set[_Slot] = set()
+        self._slots = [Slot(index) for index in range(workers)]
+        self._failing: set[Slot] = set()
         """The slots whose last start has failed, or whose start in progress has taken so long that it may hang."""
         self._processes: list[WorkerProcess] = []
         """The processes that have not ended, the oldest first. The helpers share this list."""
@@ -468,7 +410,7 @@ class PoolSupervisor:
     # --- the life of a process
 
     @enable_ki_protection
-    async def _keep_filled(self, slot: _Slot, nursery: trio.Nursery, reap: Callable[[int], None]) -> None:
+    async def _keep_filled(self, slot: Slot, nursery: trio.Nursery, reap: Callable[[int], None]) -> None:
         """Start a process in a slot, and another whenever the current process stops serving or must be replaced."""
         while not (self._is_closing or self._draining.is_set()):
             slot.is_stale = False
@@ -492,7 +434,7 @@ class PoolSupervisor:
             if not slot.is_serving:
                 await self._wait_before_restart(slot, process)
 
-    async def _wait_before_restart(self, slot: _Slot, process: WorkerProcess) -> None:
+    async def _wait_before_restart(self, slot: Slot, process: WorkerProcess) -> None:
         """Wait before the next start in a slot whose process has stopped serving, or could not start."""
         if process.needs_successor and not process.calls:  # Wait until its memory is free for the successor.
             await self._until(lambda: process not in self._processes)
@@ -506,7 +448,7 @@ class PoolSupervisor:
             slot.pause = pause_before_restart(slot.pause, process.ready_since)
         await trio.sleep(slot.pause)
 
-    async def _fill(self, slot: _Slot, process: WorkerProcess) -> None:
+    async def _fill(self, slot: Slot, process: WorkerProcess) -> None:
         """Wait until a process has started or failed. A started process replaces the current process of its slot."""
         begun = trio.current_time()
         with trio.move_on_after(slot.longest_start) as overdue:
@@ -537,7 +479,7 @@ class PoolSupervisor:
             self._failing.discard(slot)
         self._note_change()
 
-    def _note_failed_start(self, failed_slot: _Slot, process: WorkerProcess) -> None:
+    def _note_failed_start(self, failed_slot: Slot, process: WorkerProcess) -> None:
         """Count and log a failed start. Crash the node if no slot can start a process any more."""
         failed_slot.failed_starts += 1
         failed_slot.last_failed = process
@@ -665,7 +607,7 @@ class PoolSupervisor:
             log.log(logging.WARNING if is_warning else logging.INFO, "%s is replaced, because %s", process, reason)
             self._note_change()
 
-    def _slot_to_renew(self) -> _Slot | None:
+    def _slot_to_renew(self) -> Slot | None:
         """Return the slot of the oldest process that needs a successor, and whose own predecessor has ended.
 
         If the process were replaced while its predecessor still runs, the predecessor's calls would be cut off after
@@ -751,7 +693,7 @@ class PoolSupervisor:
         self._reload_problem = problem
         self._changes.unpark_all()
 
-    async def _replace(self, slot: _Slot) -> bool:
+    async def _replace(self, slot: Slot) -> bool:
         """Make the task of a slot start a new process, and return whether that process has become ready."""
         slot.is_stale = True
         earlier_starts = slot.starts

@@ -63,8 +63,6 @@ from rpcnet._core.scheduling.messages import Demand, decode_offer, encode_demand
 from rpcnet._core.scheduling.transfers import SMALL_BYTES, Path
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import (
-    CLOSE_HANDSHAKE_TIMEOUT,
-    CLOSE_TOO_MANY,
     CloseKind,
     LinkClosed,
     StreamsExhausted,
@@ -75,7 +73,6 @@ from rpcnet.errors import (
     ResourceExhausted,
     RpcNetError,
     StatusError,
-    Unauthenticated,
     Unavailable,
     Unimplemented,
     VersionMismatch,
@@ -85,12 +82,12 @@ from rpcnet.service import Shape
 from .byte_semaphore import ByteSemaphore
 from .call_stream import CallStream
 from .cancelled_calls import CancelledCalls
+from .connection_errors import error_of_end
 from .long_bodies import IncompleteAnswers
 from .pending_call import PendingCall
 from .session import (
     CLOSE_NORMAL,
     CLOSE_PROTOCOL_ERROR,
-    CLOSE_VERSION_MISMATCH,
     MAX_STATE_BYTES,
     STREAM_CANCELLED,
     InboundStream,
@@ -108,11 +105,6 @@ _MAX_UPLOADS = 2
 """How often a call uploads its shared parts, if the server keeps missing one, before it sends the whole request."""
 _OWN_KINDS = (StreamKind.CALL, StreamKind.STATE)  # The kinds of streams that belong to a single request.
 _ABOUT_SLOTS = (FrameKind.OFFER, FrameKind.CONFIRM)
-UDP_HINT = (
-    "(rpcnet needs UDP: without --bind a node only listens on loopback, and a firewall may block it; "
-    "a client can use TCP through 'rpcnet relay')"
-)
-"""Follows the message that an address has not answered at all."""
 LIVENESS_CHECKS = 4
 """How often a caller pings within ``silence_timeout``."""
 REFUSED_FOR = 0.3
@@ -947,44 +939,6 @@ class ClientSession(Session):
     def shut(self) -> None:
         """Close the connection gracefully."""
         self.close(CLOSE_NORMAL, "closed by the client")
-
-
-def unanswered(message: str, explain: Callable[[str], str] | None) -> str:
-    """Return the message of a dial that got no answer, with a hint at the likely cause: a firewall or the relay."""
-    return f"{message} {UDP_HINT}" if explain is None else explain(message)
-
-
-def error_of_end(
-    reason: LinkClosed | None,
-    failure: Exception | None,
-    peer: str,
-    *,
-    never_ran: bool,
-    explain: Callable[[str], str] | None = None,
-) -> RpcNetError:
-    """Return the error of a call on a connection that has ended.
-
-    Args:
-        reason: how the connection ended; None if it is about to be closed.
-        failure: why this side closed the connection, if the peer violated the protocol.
-        peer: names the peer.
-        never_ran: whether the call was not sent.
-        explain: adds the relay to a message, if there is one.
-    """
-    if isinstance(failure, VersionMismatch):
-        return failure
-    if reason is None:
-        return Unavailable(f"connection with {peer} ended: {failure or 'it is not open'}", never_ran=never_ran)
-    if reason.kind is CloseKind.UNAUTHENTICATED:
-        return Unauthenticated(reason.message, never_ran=True)
-    if reason.code == CLOSE_HANDSHAKE_TIMEOUT and reason.kind is CloseKind.HANDSHAKE_FAILED and not reason.by_peer:
-        return Unavailable(unanswered(reason.message, explain), never_ran=never_ran)
-    if reason.code == CLOSE_VERSION_MISMATCH:
-        return VersionMismatch(reason.message)
-    if reason.code == CLOSE_TOO_MANY and reason.kind is CloseKind.CLOSED:
-        return ResourceExhausted(f"{peer} takes no further connection: {reason.message}", never_ran=never_ran)
-    message = f"connection with {peer} ended: {reason.message or reason.kind.name}"
-    return Unavailable(message if explain is None else explain(message), never_ran=never_ran)
 
 
 class LivenessCheck:

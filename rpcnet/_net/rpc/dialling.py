@@ -67,7 +67,8 @@ from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ResourceExhausted, RpcNetError, Unauthenticated, Unavailable, VersionMismatch
 
-from .client_session import ClientSession, error_of_end, unanswered
+from .client_session import ClientSession
+from .connection_errors import error_of_end, unanswered
 from .early import EarlyClientSession
 from .server_session import ServerSession
 from .session import CLOSE_PEER_FAILED, Session

@@ -46,7 +46,7 @@ from rpcnet._core.signals import SeedsResolved
 from rpcnet._net.addresses import format_address, parse_address
 from rpcnet._net.endpoint import Endpoint, Pause
 from rpcnet._net.membership_port import ReceivedRecords
-from rpcnet._net.rpc.client_session import UDP_HINT
+from rpcnet._net.rpc.connection_errors import UDP_HINT
 from rpcnet._net.rpc.dialling import STARTING
 from rpcnet._net.seeds.seeds import SeedBook, SeedResult
 from rpcnet._net.udp.host_names import unresolved
