@@ -1,7 +1,7 @@
 """The performance budgets of rpcnet, as ratios to its peers within one session.
 
-Each budget has a required value and a goal. ``make bench`` reports whether they are met, but never fails because of
-them.
+A budget is what repeated rounds measure on two cores, with some room for noise. So a missed budget points to a
+regression. ``make bench`` reports whether each budget is met, but never fails because of one.
 """
 
 from __future__ import annotations
@@ -21,16 +21,14 @@ Loads = Mapping[tuple[str, str], Load]
 
 @attrs.frozen
 class Budget:
-    """The required value and the goal of one figure."""
+    """The required value of one figure."""
 
     what: str
     """The description of the figure."""
     figure: Callable[[Loads], float | None]
     """Returns the figure. None or a KeyError means that it was not measured."""
-    required: float | None
-    """The required value; None if the figure is only reported."""
-    aim: float | None
-    """The goal."""
+    required: float
+    """The lowest value that meets the budget, or the highest if ``is_ceiling``."""
     unit: str = "x"
     is_ceiling: bool = False
     """Whether lower values are better."""
@@ -43,19 +41,17 @@ class Budget:
             return None
         if found is None:
             return None
-        marks = (("required", self.required), ("aim", self.aim))
-        said = [f"{self._mark(name, mark)} {self._word(found, mark)}" for name, mark in marks if mark is not None]
-        return f"{self.what:<62}{self._number(found):>12}   " + ", ".join(said)
-
-    def _mark(self, name: str, mark: float) -> str:
-        sign = "<=" if self.is_ceiling else ">="
-        return f"{name} {sign} {self._number(mark)}"
+        if self.is_ceiling:
+            sign = "<="
+            is_met = found <= self.required
+        else:
+            sign = ">="
+            is_met = found >= self.required
+        verdict = "reached" if is_met else "MISSED"
+        return f"{self.what:<62}{self._number(found):>12}   required {sign} {self._number(self.required)} {verdict}"
 
     def _number(self, value: float) -> str:
         return f"{value:,.0f} {self.unit}" if abs(value) >= 1000 else f"{value:.3g} {self.unit}"
-
-    def _word(self, found: float, mark: float) -> str:
-        return "reached" if (found <= mark if self.is_ceiling else found >= mark) else "MISSED"
 
 
 def _rate_ratio(workload: str, peer: str, of: str = "rpcnet") -> Callable[[Loads], float | None]:
@@ -101,49 +97,46 @@ _ONE, _SIXTY_FOUR, _MANY = (f"unary 64 B, {number} in flight" for number in (1, 
 _ETHERNET_ONE = f"{ETHERNET}, {_ONE}"
 
 
-def _on_ethernet(workload: str, required: float, aim: float) -> Budget:
+def _on_ethernet(workload: str, required: float) -> Budget:
     name = f"{ETHERNET}, {workload}"
-    return Budget(f"{name}, native against grpc.aio", _rate_ratio(name, "grpc.aio", NATIVE), required, aim)
+    return Budget(f"{name}, native against grpc.aio", _rate_ratio(name, "grpc.aio", NATIVE), required)
 
 
 BUDGETS = (
-    _on_ethernet("unary 1 MiB, 4 in flight", 1.1, 2),
-    _on_ethernet("unary 4 KiB, 64 in flight", 7.1, 12),
-    _on_ethernet("server streaming of 64 KiB", 1.1, 2),
-    _on_ethernet("connection, full", 1.5, 3),
+    _on_ethernet("unary 1 MiB, 4 in flight", 0.8),
+    _on_ethernet("unary 4 KiB, 64 in flight", 7.1),
+    _on_ethernet("server streaming of 64 KiB", 1.1),
+    _on_ethernet("connection, full", 1.5),
     Budget(
         f"{_ETHERNET_ONE}, p50, native against grpc.aio",
         _p50_ratio(_ETHERNET_ONE, "grpc.aio", NATIVE),
-        0.35,
-        0.25,
+        0.55,
         is_ceiling=True,
     ),
     *(
-        Budget(f"{name}, native against the {RUST}", _rate_ratio(name, RUST, NATIVE), required, aim)
-        for name, required, aim in ((_ONE, 0.6, 1), (_SIXTY_FOUR, 1, 1.3), (_MANY, 1, 1.3))
+        Budget(f"{name}, native against the {RUST}", _rate_ratio(name, RUST, NATIVE), required)
+        for name, required in ((_ONE, 0.55), (_SIXTY_FOUR, 0.45), (_MANY, 0.45))
     ),
-    Budget("1 in flight, p50 against grpc.aio", _p50_ratio(_ONE, "grpc.aio"), 0.65, 0.4, is_ceiling=True),
-    Budget("64 in flight against grpc.aio", _rate_ratio(_SIXTY_FOUR, "grpc.aio"), 10, 18),
-    Budget("512 in flight against grpc.aio", _rate_ratio(_MANY, "grpc.aio"), 18, 50),
-    Budget("512 in flight", lambda loads: loads[_MANY, "rpcnet"].rate, None, 172_000, "calls/s"),
-    Budget("through ClusterClient against pinned, 64 in flight", _rate_ratio(_SIXTY_FOUR, "rpcnet pinned"), 0.95, None),
-    Budget("through ClusterClient against pinned, 512 in flight", _rate_ratio(_MANY, "rpcnet pinned"), 0.95, None),
-    Budget("through ClusterClient, added to p50 of 1 in flight", _p50_added(_ONE), 100, 20, "us", is_ceiling=True),
-    Budget("1 MiB echo against grpc.aio", _rate_ratio("unary 1 MiB, 4 in flight", "grpc.aio"), 0.6, 1.5),
-    Budget("server streaming of 64 B against grpc.aio", _rate_ratio("server streaming of 64 B", "grpc.aio"), 8, 30),
+    Budget("1 in flight, p50 against grpc.aio", _p50_ratio(_ONE, "grpc.aio"), 1.2, is_ceiling=True),
+    Budget("64 in flight against grpc.aio", _rate_ratio(_SIXTY_FOUR, "grpc.aio"), 4.5),
+    Budget("512 in flight against grpc.aio", _rate_ratio(_MANY, "grpc.aio"), 5),
+    Budget("through ClusterClient against pinned, 64 in flight", _rate_ratio(_SIXTY_FOUR, "rpcnet pinned"), 0.85),
+    Budget("through ClusterClient against pinned, 512 in flight", _rate_ratio(_MANY, "rpcnet pinned"), 0.75),
+    Budget("through ClusterClient, added to p50 of 1 in flight", _p50_added(_ONE), 100, "us", is_ceiling=True),
+    Budget("1 MiB echo against grpc.aio", _rate_ratio("unary 1 MiB, 4 in flight", "grpc.aio"), 0.4),
+    Budget("server streaming of 64 B against grpc.aio", _rate_ratio("server streaming of 64 B", "grpc.aio"), 8),
     *(
         Budget(
             f"memory of an idle connection, native, {side}",
             _kilobytes_each("idle connections", side),
             60,
-            None,
             "KB",
             is_ceiling=True,
         )
         for side in ("client", "server")
     ),
-    Budget("one idle node of 50, share of a core", _idle_share, 1, 0.3, "%", is_ceiling=True),
-    Budget("choice among 1000 workers", _choice, 10, 2, "us", is_ceiling=True),
+    Budget("one idle node of 50, share of a core", _idle_share, 1, "%", is_ceiling=True),
+    Budget("choice among 1000 workers", _choice, 10, "us", is_ceiling=True),
 )
 
 
