@@ -505,7 +505,7 @@ class ServerAssembly:
         return True
 
     def _has_turn(self, method: MethodDefinition) -> bool:
-        """Return whether this node is the one that runs a periodic method. A started standalone server always is."""
+        """Return whether this node should run a periodic method. A standalone server should, once it has started."""
         return self._has_started
 
     def _exit_timeout(self) -> float:

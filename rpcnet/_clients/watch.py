@@ -533,8 +533,8 @@ class Watch:
     def _log(self, now: float) -> None:
         """Log each ejected node now and then, and tell the node, so that its own statistics show the fault."""
         current = self.ejections.current
-        # Forget the ejections that are over. Keep those that were logged lately, so that they are not logged again if
-        # they come back. Only logging moves an entry beyond the latest time that a first warning can have.
+        # Forget the ejections that are over. Keep the recently logged ejections, so that they are not logged again
+        # if they come back. Only logging moves an entry beyond the latest time that a first warning can have.
         latest_first_log = now + _BRIEF
         self._log_at = {key: at for key, at in self._log_at.items() if key in current or at > latest_first_log}
         for key, ejection in current.items():

@@ -167,7 +167,7 @@ class Mover:
         keys_by_replica = by_node(
             {key: [node_id for node_id in node_ids if node_id != peers.node.id] for key, node_ids in places.items()}
         )
-        # Offer each other replica all entries that belong on it. `_bring_up_to_date` sends only those that it lacks.
+        # A replica's offer has all entries that belong there. `_bring_up_to_date` sends only the missing entries.
         offers = {node_id: {key: entries[key] for key in offered} for node_id, offered in keys_by_replica.items()}
         # `having` holds the replicas that have answered, and so now have all entries of their offer.
         having, failures = await peers.ask(offers, _bring_up_to_date, timeout=peers.call_timeout)

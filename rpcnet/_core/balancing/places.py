@@ -45,8 +45,9 @@ pause. ``is_proven_broken`` says that any proof has come since the run began::
     it succeeds elsewhere               `succeeded`     False                           True
     it fails elsewhere too              `failed`        True, even if proven broken     unchanged
 
-Retries avoid every failing place, even one that does not pause. The place may get repaired, so after a *rest*, a while
-without failures since ``run.tried_at``, one retry goes there as a test. ``retry_choice.py`` makes these choices.
+Retries avoid every failing place, even one that does not pause. But the place may get repaired. So one retry goes there
+as a test after a *rest*, which is a period without failures since ``run.tried_at``. ``retry_choice.py`` makes these
+choices.
 """
 
 from __future__ import annotations

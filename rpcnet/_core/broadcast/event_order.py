@@ -322,7 +322,7 @@ class EventRepair:
     def behind(self, number: int, now: float) -> int:
         """Return how many own events before the event ``number`` may not have reached all nodes yet.
 
-        For example, for event 10 the result is 3 if event 7 is the oldest one that may still be spreading.
+        For example, if event 7 is the oldest event that may still be spreading, the result for event 10 is 3.
         """
         oldest = number
         for kept in reversed(self._kept.values()):
