@@ -33,7 +33,8 @@ from rpcnet._core.codec.private_copies import OuterCopy, copy_of_arguments, copy
 from rpcnet._core.schemas.cddl import to_cddl
 from rpcnet._core.schemas.compatibility import changes
 from rpcnet._core.schemas.contracts import schema_hash
-from rpcnet._core.schemas.schema import describe_method, read_description
+from rpcnet._core.schemas.schema import describe_method, describe_type, read_description
+from rpcnet._core.schemas.wire_forms import Side
 from rpcnet._types.annotations import check_annotation
 from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet.service import MethodDefinition, Parameter, Shape
@@ -287,6 +288,20 @@ def test_both_sides_name_a_missing_required_field(codec_of, message, missing):
         codec.decode_arguments(cbor2.dumps([message.SerializePartialToString()]))
 
 
+def test_a_lack_of_memory_is_not_reported_as_an_invalid_message(codec_of, monkeypatch):
+    def run_out_of_memory(_):
+        raise MemoryError
+
+    body = bytes(codec_of(Product).encode_result(LAMP))
+    failing = attrs.evolve(CUSTOM_TYPES[Product], encode=run_out_of_memory, decode=run_out_of_memory)
+    monkeypatch.setitem(CUSTOM_TYPES, Product, failing)
+    codec = codec_of(Product)
+    with pytest.raises(rpcnet.ResourceExhausted, match="not enough memory"):
+        codec.encode_result(LAMP)
+    with pytest.raises(rpcnet.ResourceExhausted, match="not enough memory"):
+        codec.decode_result(body)
+
+
 def test_the_size_limit_applies(codec_of):
     large = Product(picture=bytes(LIMIT))
     with pytest.raises(rpcnet.ResourceExhausted, match="max_message_bytes"):
@@ -382,6 +397,36 @@ def test_a_message_matches_bytes_with_a_warning():
 def test_only_bytes_can_have_the_name_of_a_message():
     with pytest.raises(ValueError, match="int with the name of a message"):
         read_description(described(int) | {"result": {"type": "int", "message": "a.B"}})
+
+
+def test_a_message_is_sent_as_bytes_but_is_not_raw_bytes():
+    assert [describe_type(annotation).is_raw_bytes for annotation in (bytes, Product, str)] == [True, False, False]
+
+
+@dataclasses.dataclass
+class Category:
+    children: list["Category"]
+    picture: bytes
+
+
+class ProductsByName(pydantic.BaseModel, extra="allow", arbitrary_types_allowed=True):
+    __pydantic_extra__: dict[str, Product]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "expected"),
+    [
+        (Product, True),
+        (dict[str, list[Product]], True),
+        (Cart, True),
+        (ProductsByName, True),
+        (bytes, False),
+        (Category, False),
+    ],
+)
+def test_the_contract_shows_whether_a_type_has_messages_at_any_depth(annotation, expected):
+    method = read_description(described(annotation))
+    assert Side("server", method).has_messages(method.result) is expected
 
 
 def test_cddl_shows_a_message_as_a_named_byte_string():

@@ -13,7 +13,7 @@ import rpcnet
 from rpcnet._core.codec.bulky import BULKY_BYTES, is_bulky
 from rpcnet._core.codec.typed_arrays import ReceivedParts
 from rpcnet._core.schemas.contracts import contract_of
-from rpcnet._core.schemas.schema import TypeSchema, class_names, describe_service, describe_type
+from rpcnet._core.schemas.schema import TypeSchema, class_names, describe_service, describe_type, method_with_names
 from rpcnet.service import definition_of
 
 First, Second = (attrs.make_class("Item", {name: attrs.field(type=int)}) for name in "ab")
@@ -40,6 +40,13 @@ def test_classes_have_the_names_of_the_description():
     assert names == {First: "Item", Second: "Item_2"}
     assert list(describe_service(definition)["methods"]["swap"]["definitions"]) == ["Item", "Item_2"]
     assert describe_type(list[bytearray]) == TypeSchema("list", items=(TypeSchema("bytes"),))
+
+
+def test_a_single_method_is_described_with_the_names_of_its_classes():
+    method, names = method_with_names(definition_of(Shop).methods["swap"])
+    name_of = {annotation.type: name for annotation, name in names.items()}
+    assert [field.name for field in method.definitions[name_of[First]].fields] == ["a"]
+    assert [field.name for field in method.definitions[name_of[Second]].fields] == ["b"]
 
 
 def test_a_method_keeps_its_docstring_and_the_metadata_of_its_annotations():
