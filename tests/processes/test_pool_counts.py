@@ -20,7 +20,7 @@ from rpcnet._processes.process_socket import Message
 
 pytestmark = [needs_workers, pytest.mark.slow]
 PACKAGE = Path(rpcnet.__file__).parent
-NODE_FILES = str(PACKAGE / "_handlers"), str(PACKAGE / "_core" / "scheduling" / "slots.py")
+NODE_FILES = tuple(str(PACKAGE / path) for path in ("_handlers", "_processes", "_core/scheduling/slots.py"))
 PERIODIC = {"_watch", "_on_timer", "_take_message"}
 """What these functions call depends on the elapsed time, and not on the number of jobs."""
 
