@@ -79,7 +79,8 @@ test-torch: prepare ## Test tensors and the chat example, with the CPU build of 
 	$(VENV)/torch/bin/python -c 'import torch'; \
 	packages=lib/python$$version/site-packages; \
 	PYTHONPATH=$(CURDIR):$(CURDIR)/$(VENV)/torch/$$packages:$(CURDIR)/$(VENV)/$$packages $(VENV)/torch/bin/python -m pytest \
-		--release tests/ext/test_torch_tensors.py tests/e2e/test_chat_model.py $(ARGS)
+		--release tests/ext/test_torch_tensors.py tests/e2e/test_chat_model.py \
+		'tests/e2e/test_released_examples.py::test_a_changed_example_passes_in_its_old_form[chat_model]' $(ARGS)
 
 # The Rust tests link to the library of the Python in .venv.
 LIBPYTHON = $(shell $(BIN)/python -c 'import sysconfig; print(sysconfig.get_config_var("LIBDIR"))')
