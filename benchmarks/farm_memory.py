@@ -62,11 +62,12 @@ def large_file(size: int) -> None:
         node = launcher.start([*RUN, *options], PATH=f"{root}:{os.environ['PATH']}")
         seed = node.line("ready:").split()[-1]
         for each in (0, size):
-            with (root / "in" / str(each)).open("wb") as file:
+            clip = root / "in" / f"{each}.mkv"  # The example skips files that lack the suffix of a video.
+            with clip.open("wb") as file:
                 file.writelines(os.urandom(10**6) for _ in range(each))
             caller = launcher.start([sys.executable, "-c", SUBMIT, "--seed", seed, root / "in", root])
             peaks = megabytes(caller.line("VmHWM", timeout=3600)), peak_with_children(node.process.pid)
-            if not filecmp.cmp(file.name, root / f"{each}.mp4", shallow=False):
+            if not filecmp.cmp(clip, root / f"{clip.name}.mp4", shallow=False):
                 sys.exit("the file has changed")
             print(f"file of {each} MB: caller {peaks[0]:.0f} MB, node with its processes {peaks[1]:.0f} MB")
 

@@ -58,3 +58,12 @@ def test_the_start_of_each_pool_is_measured(replacements, unit, rows):
     options = ["--workers=1", "--rounds=1", f"--replace={replacements}"]
     output = subprocess.check_output([sys.executable, BENCHMARKS / "pool_start.py", *options], text=True)
     assert output.count(unit) == rows
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="benchmarks need Linux")
+def test_the_memory_is_measured_with_a_file_that_the_transcoding_example_accepts():
+    options = ["--megabytes=1", "--items=10"]
+    output = subprocess.check_output([sys.executable, BENCHMARKS / "farm_memory.py", *options], text=True)
+    rows = [line.partition(": caller ")[0] for line in output.splitlines()]
+    assert rows == ["file of 0 MB", "file of 1 MB", "1 items", "10 items"]
