@@ -341,6 +341,8 @@ class ClusterCaller(HedgingCaller):
             nodes = self._with_degraded(target, body)  # the call has tried every healthy node
             if all(state.avoids(node.id) for node in nodes):
                 nodes += self._draining_self(target, body)
+            if all(state.has_found_draining(node.id) for node in nodes):
+                nodes = self._serving(target, body)  # an ejected node may answer, whereas these would refuse again
         if self._limit is not None:
             nodes = self.waiting.below_limit(nodes, self._limit)
             if not nodes:

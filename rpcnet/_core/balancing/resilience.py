@@ -300,6 +300,10 @@ class RetryState:
         """Return whether an attempt was made on this node."""
         return node_id in self._avoided
 
+    def has_found_draining(self, node_id: str) -> bool:
+        """Return whether this node has refused the call because it is draining."""
+        return node_id in self._draining
+
     def candidates(self, nodes: tuple[NodeInfo, ...]) -> tuple[NodeInfo, ...]:
         """Return the nodes that have not been tried yet; all of them if none is left."""
         if not self._avoided:

@@ -214,3 +214,11 @@ def test_each_draining_node_may_refuse_once_without_using_an_attempt_or_the_budg
         one.avoid(node_id)
         retried.append(delay_of(one, Unavailable("the node is draining", never_ran=True)) is not None)
     assert retried == [True] * 7 + [False]
+
+
+def test_only_a_refusal_in_a_drain_shows_that_a_node_is_draining():
+    one = state(RetryPolicy())
+    for node_id, message in [("a", "a is draining"), ("b", "b does not answer")]:
+        one.avoid(node_id)
+        delay_of(one, Unavailable(message, never_ran=True))
+    assert [one.has_found_draining(node_id) for node_id in "abc"] == [True, False, False]
