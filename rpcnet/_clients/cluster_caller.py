@@ -323,6 +323,11 @@ class ClusterCaller(HedgingCaller):
             nodes = self.compatible(target, count_arguments(body), nodes)
         return nodes or self._matching(target, body)
 
+    def _without_draining(self, target: Target, body: bytes, state: RetryState) -> Nodes:
+        """Return the best nodes that have not refused a call because of a drain, even if they are ejected."""
+        nodes = tuple([node for node in self._serving(target, body) if not state.has_found_draining(node.id)])
+        return self.watch.ejections.usable(target.full_name, nodes, self.tie_of(target, body))
+
     def _workers_changed(self) -> None:
         self.waiting.refresh()
 
@@ -342,7 +347,7 @@ class ClusterCaller(HedgingCaller):
             if all(state.avoids(node.id) for node in nodes):
                 nodes += self._draining_self(target, body)
             if all(state.has_found_draining(node.id) for node in nodes):
-                nodes = self._serving(target, body)  # an ejected node may answer, whereas these would refuse again
+                nodes = self._without_draining(target, body, state) or nodes
         if self._limit is not None:
             nodes = self.waiting.below_limit(nodes, self._limit)
             if not nodes:
