@@ -1,0 +1,261 @@
+"""``random_schedule``: a dense schedule of faults that follows from a seed.
+
+A protocol rarely breaks under one long fault. It breaks when the next fault arrives while it is still recovering from
+the previous one. So a schedule is a series of *episodes*, each of which begins as the previous one ends. A *pattern* is
+a function that returns the faults of one episode. For example, with the patterns ``_isolate`` and ``_restart_all``::
+
+    seconds   0         1         2         3         4
+    node 0      [cut off ]        x                   x
+    node 1               [cut off]x                   x         x: crashes, and restarts immediately
+    node 2                        x         [cut off ]x
+
+The rules of this file:
+
+* A schedule repeats only one or two patterns at one *pace*, which is the mean length of its episodes. The patterns and
+  the pace differ from seed to seed. This is swarm testing (Groce et al., 2012): in a mixture of all kinds of faults,
+  the kinds mask each other, and no kind occurs often enough in a row.
+* Episodes do not overlap, because ``play`` ignores a fault of a node that is down.
+* A correct program can survive every schedule. All faults end within ``seconds``, every node returns with its disk, and
+  clocks keep their rate.
+* Users keep seeds in their tests, so the schedule of a seed must never change. Of ``random.Random``, only the method
+  ``random`` promises the same numbers in every version of Python, so ``_Dice`` uses no other method.
+* Times are whole milliseconds until a fault is built. So rounding cannot make faults overlap, and reports are short.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import permutations
+from random import Random
+from typing import TypeAlias, TypeVar
+
+import attrs
+
+from rpcnet._simulator.membership.scenario import Block, Partition, Pause, Restart
+from rpcnet._util.checks import check_number, check_whole
+
+from ._schedules import Bounce, ClusterFault, FaultSchedule, Loss, SlowLink
+
+T = TypeVar("T")
+
+MAX_NODES = 100
+MIN_SECONDS = 1.0
+MAX_SECONDS = 3600.0
+MAX_EPISODES = 500
+"""A long schedule gets a slower pace, so that it has about this many episodes at most."""
+
+# These times are in milliseconds.
+_FAST_PACE = (400, 2000)
+"""The range of paces at which protocols recover: an election, a retry or a restart takes about this long."""
+_SLOW_PACE = (2000, 20_000)
+"""The range of paces at which a fault outlasts timeouts, leases and the failure detector."""
+_QUICK_RESTART = (10, 200)
+_LATENCY_OF_ALL_LINKS = (5, 100)
+_LATENCY_BEYOND_TIMEOUTS = (500, 10_000)
+_SHORTEST_EPISODE = 50
+_REST = 2
+"""The time between two episodes, in which a node that was down starts again."""
+
+
+class _Dice:
+    """The random choices of one schedule."""
+
+    def __init__(self, seed: int) -> None:
+        # The run usually has the same seed. The prefix makes these numbers independent of the numbers of the run.
+        self._random = Random(f"schedule {seed:x}").random
+
+    def chance(self, probability: float) -> bool:
+        return self._random() < probability
+
+    def between(self, low: int, high: int) -> int:
+        """Return a whole number in a range, including its ends."""
+        return low + int(self._random() * (high - low + 1))
+
+    def magnitude(self, low: int, high: int) -> int:
+        """Return a log-uniform whole number: 10 to 20 is as likely as 100 to 200."""
+        ratio: float = (high / low) ** self._random()
+        return round(low * ratio)
+
+    def choice(self, items: Sequence[T]) -> T:
+        return items[self.between(0, len(items) - 1)]
+
+    def shuffled(self, items: Sequence[T]) -> list[T]:
+        return sorted(items, key=lambda _: self._random())
+
+
+@attrs.frozen
+class _Episode:
+    """The time and the nodes that a pattern may use."""
+
+    start: int
+    """Milliseconds since the start of the schedule."""
+    length: int
+    """Milliseconds."""
+    victim: int
+    """The node that a fault of a single node hits."""
+    others: Sequence[int]
+    """All other nodes, in random order."""
+
+    @property
+    def at(self) -> float:
+        return self.start / 1000
+
+    @property
+    def seconds(self) -> float:
+        return self.length / 1000
+
+    @property
+    def nodes(self) -> int:
+        return 1 + len(self.others)
+
+
+_Pattern: TypeAlias = Callable[[_Episode, _Dice], Sequence[ClusterFault]]
+
+
+# --- patterns of processes
+
+
+def _crash(episode: _Episode, _: _Dice) -> list[Bounce]:
+    return [Bounce(episode.at, episode.victim, episode.seconds)]
+
+
+def _restart_quickly(episode: _Episode, dice: _Dice) -> list[Bounce]:
+    """Restart a node before the other nodes notice that it is down."""
+    return [Bounce(episode.at, episode.victim, _short_downtime(episode, dice) / 1000)]
+
+
+def _restart_all(episode: _Episode, dice: _Dice) -> list[Bounce]:
+    """Crash all hosts together, so that only stored state survives."""
+    down = _short_downtime(episode, dice)
+    return [Bounce(episode.at, node, down / 1000) for node in range(episode.nodes)]
+
+
+def _crash_then_restart_all(episode: _Episode, dice: _Dice) -> list[Bounce]:
+    """Let one node miss some work. Then crash the nodes that did the work, and let all nodes return together."""
+    down = _short_downtime(episode, dice)
+    at = (episode.start + episode.length - down) / 1000
+    restarts = [Bounce(at, node, down / 1000) for node in sorted(episode.others)]
+    return [Bounce(episode.at, episode.victim, episode.seconds), *restarts]
+
+
+def _restart_in_turn(episode: _Episode, dice: _Dice) -> list[Restart]:
+    """Kill one process after the other. Unlike a crash of the host, that keeps writes that are not yet synced."""
+    return [Restart(episode.at, episode.seconds, _short_downtime(episode, dice) / 1000)]
+
+
+def _pause(episode: _Episode, _: _Dice) -> list[Pause]:
+    return [Pause(episode.at, episode.victim, episode.seconds)]
+
+
+def _short_downtime(episode: _Episode, dice: _Dice) -> int:
+    return min(dice.magnitude(*_QUICK_RESTART), episode.length // 2)
+
+
+# --- patterns of the network
+
+
+def _isolate(episode: _Episode, dice: _Dice) -> list[Partition]:
+    """Cut off the victim, in a larger cluster together with up to half of the nodes."""
+    size = dice.between(1, episode.nodes // 2)
+    minority = sorted([episode.victim, *episode.others][:size])
+    return [Partition(episode.at, (size, episode.nodes - size), episode.seconds, tuple(minority))]
+
+
+def _cut_links(episode: _Episode, dice: _Dice) -> list[Block]:
+    """Cut some links, so that the nodes disagree about which nodes are reachable."""
+    return [Block(episode.at, *link, episode.seconds) for link in _some_links(episode, dice)]
+
+
+def _lose_datagrams(episode: _Episode, dice: _Dice) -> list[Loss]:
+    probability = dice.choice([0.2, 0.5, 0.8])
+    return [Loss(episode.at, *link, probability, episode.seconds) for link in _some_links(episode, dice)]
+
+
+def _delay_requests(episode: _Episode, dice: _Dice) -> list[SlowLink]:
+    """Make some links so slow that a request arrives after its caller has given up, and after later requests."""
+    latency = dice.magnitude(*_LATENCY_BEYOND_TIMEOUTS) / 1000
+    return [SlowLink(episode.at, *link, latency, episode.seconds) for link in _some_links(episode, dice)]
+
+
+def _some_links(episode: _Episode, dice: _Dice) -> list[tuple[int, int]]:
+    """Choose links between the victim and one or all other nodes, in one direction or in both."""
+    peers = dice.choice([episode.others[:1], sorted(episode.others)])
+    outgoing = [(episode.victim, peer) for peer in peers]
+    incoming = [(peer, episode.victim) for peer in peers]
+    return dice.choice([outgoing, incoming, outgoing + incoming])
+
+
+_PROCESS_PATTERNS: dict[_Pattern, int] = {
+    _crash: 1,
+    _restart_quickly: 1,
+    _restart_all: 1,
+    _crash_then_restart_all: 3,
+    _restart_in_turn: 1,
+    _pause: 2,
+}
+_NETWORK_PATTERNS: dict[_Pattern, int] = {_isolate: 5, _cut_links: 1, _lose_datagrams: 1, _delay_requests: 2}
+"""The values of these two tables are weights: how often a pattern is chosen, relative to the other patterns."""
+
+
+# --- schedules
+
+
+def random_schedule(seed: int, *, nodes: int, seconds: float) -> FaultSchedule:
+    """Return a schedule that repeats one or two kinds of faults; the kinds and their pace depend on the seed.
+
+    The faults are crashes and restarts of one node or of all nodes, pauses, partitions, one-way cuts, loss and slow
+    links. Every node returns with its disk. The same arguments give the same schedule in every version of Python.
+
+    Args:
+        seed: a whole number, 0 or more; usually the fixture ``rpcnet_seed``.
+        nodes: the number of nodes that the faults may hit, from 1 to 100.
+        seconds: the time by which all faults have ended, from 1 to 3,600.
+
+    Raises:
+        ConfigError: an argument is not a number in its range.
+    """
+    check_whole("random_schedule: seed", seed, 0)
+    check_whole("random_schedule: nodes", nodes, 1, MAX_NODES)
+    check_number("random_schedule: seconds", seconds, MIN_SECONDS, MAX_SECONDS)
+    dice = _Dice(seed)
+    end = int(seconds * 1000) - _REST
+
+    faults: list[ClusterFault] = []
+    if dice.chance(0.4):
+        faults += _slow_network(dice, nodes, end)
+    patterns = _choose_patterns(dice, nodes)
+    for episode in _episodes(dice, nodes, end):
+        pattern = dice.choice(patterns)
+        faults += pattern(episode, dice)
+    return FaultSchedule(nodes, faults)
+
+
+def _slow_network(dice: _Dice, nodes: int, end: int) -> Iterator[SlowLink]:
+    """Give each link a latency for the whole schedule. That widens the windows between the steps of a protocol."""
+    for source, destination in permutations(range(nodes), 2):
+        latency = dice.magnitude(*_LATENCY_OF_ALL_LINKS)
+        yield SlowLink(0, source, destination, latency / 1000, end / 1000)
+
+
+def _choose_patterns(dice: _Dice, nodes: int) -> list[_Pattern]:
+    weights = _PROCESS_PATTERNS if nodes == 1 else _PROCESS_PATTERNS | _NETWORK_PATTERNS
+    candidates = [pattern for pattern, weight in weights.items() for _ in range(weight)]
+    return [dice.choice(candidates) for _ in range(dice.between(1, 2))]
+
+
+def _episodes(dice: _Dice, nodes: int, end: int) -> Iterator[_Episode]:
+    """Divide the time until ``end`` into episodes, and choose their victims."""
+    pace = dice.magnitude(*(_SLOW_PACE if dice.chance(0.3) else _FAST_PACE))
+    pace = max(pace, end // MAX_EPISODES)
+    start = dice.between(0, min(pace, end // 10))
+    victim = dice.between(0, nodes - 1)
+    while end - start >= _SHORTEST_EPISODE:
+        interval = min(dice.between(pace // 2, pace * 3 // 2), end - start)
+        # Most faults last until the next one begins. After the others, the cluster has some time to recover.
+        length = dice.between(interval // 3, interval) if dice.chance(0.3) else interval
+        others = dice.shuffled([node for node in range(nodes) if node != victim])
+        yield _Episode(start, length - _REST, victim, others)
+        start += interval
+        # A fault that moves on can hit the node that has just taken over, which changes the leader again and again.
+        if others and dice.chance(0.85):
+            victim = dice.choice(others)
