@@ -50,7 +50,7 @@ from ._conformance.seeds import check_seed_source
 from ._conformance.service import check_service
 from ._determinism import Difference, NotDeterministic, first_difference
 from ._local import BlockingLocalCluster, LocalCluster, local_cluster, open_local_cluster
-from ._nodes import on_exit
+from ._nodes import on_disk_loss, on_exit
 from ._plain_calls import call_plain
 from ._run import run
 from ._schedules import (
@@ -119,6 +119,7 @@ __all__ = [
     "current_environment",
     "first_difference",
     "local_cluster",
+    "on_disk_loss",
     "on_exit",
     "open_local_cluster",
     "plot",

@@ -273,6 +273,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         """
         check_node(node, self._network, "crash")
         self._note_fault(node.name, "crashes")
+        self._lose_data(node, "unsynced")
         await self._kill(node, self._network.crash)
 
     async def kill(self, node: SimulatedNode) -> None:
@@ -308,6 +309,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         self._note_fault(node.name, "starts again with an empty disk" if wipe else "starts again")
         if wipe:
             node.disk.files.clear()
+            self._lose_data(node, "everything")
         # Reset the handle for the new process: its root task, the cancel scope around that task, and its end.
         node.node = next_node
         node.task = None

@@ -15,9 +15,9 @@ import hashlib
 import inspect
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import cached_property, partial
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Literal, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
 import attrs
@@ -37,6 +37,8 @@ from ._clocks import NodeClock
 from ._killing import ShieldOpener
 
 T = TypeVar("T")
+DiskLoss: TypeAlias = Literal["unsynced", "everything"]
+"""What a disk loses: the data that was not synced when its host crashes, or everything when it is wiped."""
 _LINGER = 3600.0
 """Seconds; longer than QUIC keeps any closed connection."""
 _DEFAULT_THREADS = 40
@@ -100,6 +102,8 @@ class SimulatedNode:
     """The program with its arguments, if the host comes from ``spawn``."""
     is_asyncio: bool = False
     """Whether that program runs in asyncio."""
+    _loss_callbacks: dict[Callable[[DiskLoss], object], Context] = attrs.field(factory=dict, init=False, repr=False)
+    """The functions that were registered with :func:`on_disk_loss`, each with the context variables of its caller."""
 
     @property
     def host(self) -> str:
@@ -271,12 +275,37 @@ def on_exit(callback: Callable[[], object]) -> None:
         ConfigError: the callback is not a plain function.
         RuntimeError: the caller is not in a simulation.
     """
-    argument: object = callback  # As an `object`, so that mypy does not take the check below for redundant.
-    if not callable(argument) or inspect.iscoroutinefunction(argument):
-        raise ConfigError(f"on_exit: {callback!r}: must be a plain function")
+    _check_plain("on_exit", callback)
     if (process := current_process()) is None:
         raise RuntimeError("on_exit only works inside a simulation")
     process.exit_callbacks.append(partial(copy_context().run, callback))  # It runs with the caller's context variables.
+
+
+def on_disk_loss(callback: Callable[[DiskLoss], object]) -> None:
+    """Call a plain function whenever the host of the calling simulated process loses data, so that a fake disk can too.
+
+    The function gets ``"unsynced"`` when the host crashes, and ``"everything"`` when ``wipe=True`` erases its disk. It
+    is not called when a process is killed or exits, because the kernel still has all that the process has written.
+
+    The function stays registered when the process ends, since a host can also crash while its process is down.
+    Registering it again on the same host, such as the same method of the same object, replaces the first registration.
+
+    Raises:
+        ConfigError: the callback is not a plain function.
+        RuntimeError: the caller does not run on a simulated host.
+    """
+    _check_plain("on_disk_loss", callback)
+    process = current_process()
+    if process is None or process.host is None:
+        raise RuntimeError(
+            "on_disk_loss only works on a simulated host: call it in a program, or in the __aenter__ of a service"
+        )
+    process.host._loss_callbacks[callback] = copy_context()  # noqa: SLF001 - not for scenarios
+
+
+def _check_plain(what: str, callback: object) -> None:
+    if not callable(callback) or inspect.iscoroutinefunction(callback):
+        raise ConfigError(f"{what}: {callback!r}: must be a plain function")
 
 
 @attrs.define(eq=False)

@@ -65,7 +65,7 @@ from rpcnet.node import Node
 
 from ._host_faults import HostFaults
 from ._killing import ShieldOpener, open_shields
-from ._nodes import Process, SimulatedNode, current_process
+from ._nodes import DiskLoss, Process, SimulatedNode, current_process
 from ._observing import CallRecorder, Calls, described, recorded_log
 from ._virtual import virtual_machine
 
@@ -448,11 +448,28 @@ class Processes(HostFaults):
     def _call_exit_callbacks(self, process: Process) -> None:
         """Call the functions that a process has registered with ``on_exit``, the latest first."""
         while process.exit_callbacks:
-            try:
-                process.exit_callbacks.pop()()
-            except Exception as error:  # noqa: BLE001 - reported below
-                # Report it for a strict copy of the process, so that it always fails the run.
-                self._report(attrs.evolve(process, is_strict=True), process.name, error, "a callback of on_exit")
+            self._call_back(process, process.exit_callbacks.pop(), "on_exit")
+
+    def _lose_data(self, host: SimulatedNode, loss: DiskLoss) -> None:
+        """Call the functions that were registered with ``on_disk_loss``, as soon as the host's process has ended."""
+        process: Process = host.environment.process
+        if not host.ended.is_set():
+            # The process may still write in its last step, and in its own callbacks. So this callback runs after them.
+            process.exit_callbacks.insert(0, partial(self._call_loss_callbacks, process, host, loss))
+            return
+        self._call_loss_callbacks(process, host, loss)
+
+    def _call_loss_callbacks(self, process: Process, host: SimulatedNode, loss: DiskLoss) -> None:
+        for callback, context in list(host._loss_callbacks.items()):  # noqa: SLF001 - not for scenarios
+            self._call_back(process, partial(context.run, callback, loss), "on_disk_loss")
+
+    def _call_back(self, process: Process, callback: Callable[[], object], registered_with: str) -> None:
+        """Call a function that a process has registered. Its exception fails the run."""
+        try:
+            callback()
+        except Exception as error:  # noqa: BLE001 - reported below
+            # Report it for a strict copy of the process, so that it always fails the run.
+            self._report(attrs.evolve(process, is_strict=True), process.name, error, f"a callback of {registered_with}")
 
     async def _end_processes(self) -> None:
         """Unwind all processes, one after the other."""
