@@ -8,6 +8,8 @@ a cluster of a thousand nodes takes less than a minute. ``SCENARIOS`` holds the 
 
 The same seed gives the same trace.
 
+``History`` records the operations of clients, and checks that they are linearizable.
+
 ``local_cluster`` and ``open_local_cluster`` start real nodes instead, for plain functions and for asyncio tests.
 ``call_plain`` calls a plain method of a service object without any node.
 
@@ -49,9 +51,11 @@ from ._conformance.port import check_datagram_port
 from ._conformance.seeds import check_seed_source
 from ._conformance.service import check_service
 from ._determinism import Difference, NotDeterministic, first_difference
+from ._history import CheckInconclusive, History, NotLinearizable
 from ._local import BlockingLocalCluster, LocalCluster, local_cluster, open_local_cluster
 from ._nodes import on_disk_loss, on_exit
 from ._plain_calls import call_plain
+from ._random_schedules import random_schedule
 from ._run import run
 from ._schedules import (
     Bounce,
@@ -72,12 +76,14 @@ __all__ = [
     "BlockingLocalCluster",
     "Bounce",
     "BusyLoop",
+    "CheckInconclusive",
     "ClockDrift",
     "DatagramPort",
     "Difference",
     "Duplication",
     "Environment",
     "FaultSchedule",
+    "History",
     "Hold",
     "HostGone",
     "InvariantBroken",
@@ -91,6 +97,7 @@ __all__ = [
     "Loss",
     "Message",
     "NotDeterministic",
+    "NotLinearizable",
     "Partition",
     "Pause",
     "PortStatistics",
@@ -123,6 +130,7 @@ __all__ = [
     "on_exit",
     "open_local_cluster",
     "plot",
+    "random_schedule",
     "run",
     "scenario_from_json",
     "scenario_to_json",
