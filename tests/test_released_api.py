@@ -32,6 +32,7 @@ RELEASES = (
     "78102eb0",
     "3835ebd9",
     "0bb7c212",
+    "79723141",
 )
 """The released commits, oldest first. The tests of mixed clusters run each of them too."""
 
