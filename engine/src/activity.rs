@@ -3,12 +3,14 @@
 //! Quinn keeps both to itself, and does not say whether it could decrypt a datagram. Its frame counters are the only
 //! record, so this file compares them with their previous values.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use quinn_proto::{ConnectionStats, FrameStats};
 
 /// A datagram of this size is part of a bulk transfer, whose acknowledgements should not wait.
 pub const FULL_BYTES: usize = 1200;
+/// How long quinn delays an acknowledgement that is not urgent: the default of `max_ack_delay` (RFC 9000, 18.2).
+const ACK_DELAY: Duration = Duration::from_millis(25);
 
 pub struct Activity {
     /// The time of the last packet received, or of the first ack-eliciting packet sent after it (RFC 9000, 10.1).
@@ -24,6 +26,7 @@ pub struct Activity {
 #[derive(Default)]
 struct Counters {
     frames_received: u64,
+    stream_frames_received: u64,
     /// Frames that may need an answer, and lost packets, which may need a retransmission.
     reasons_to_send: u64,
     ack_eliciting_frames_sent: u64,
@@ -33,7 +36,9 @@ fn control_frames(frames: &FrameStats) -> u64 {
     let connection = frames.crypto + frames.ping + u64::from(frames.handshake_done);
     let ids = frames.new_connection_id + frames.retire_connection_id;
     let limits = frames.max_data + frames.max_stream_data + frames.max_streams_bidi + frames.max_streams_uni;
-    connection + ids + limits + frames.reset_stream + frames.stop_sending
+    // A loss probe may consist of a single IMMEDIATE_ACK.
+    let ack_requests = frames.immediate_ack + frames.ack_frequency;
+    connection + ids + ack_requests + limits + frames.reset_stream + frames.stop_sending
 }
 
 impl Activity {
@@ -75,6 +80,18 @@ impl Activity {
         has_frames
     }
 
+    /// Send now if stream data has arrived whose acknowledgement is urgent. `timer` is quinn's next timer.
+    ///
+    /// A packet that follows a gap must be acknowledged immediately, so that its sender learns of the loss (RFC 9000,
+    /// 13.2.1). Quinn only shows that by setting no timer for the acknowledgement. An earlier timer of another kind
+    /// looks the same. That costs a flush, but no packet, because quinn still decides what to send.
+    pub fn notice_urgent_ack(&mut self, now: Instant, stats: &ConnectionStats, timer: Option<Instant>) {
+        let has_new_data = stats.frame_rx.stream != self.previous.stream_frames_received;
+        self.previous.stream_frames_received = stats.frame_rx.stream;
+        let is_ack_delayed = timer == Some(now + ACK_DELAY);
+        self.has_output |= has_new_data && !is_ack_delayed;
+    }
+
     /// Record that datagrams were sent. Return whether the peer has to acknowledge them.
     pub fn after_transmit(&mut self, now: Instant, stats: &ConnectionStats) -> bool {
         self.unacknowledged_datagrams = 0;
@@ -91,8 +108,6 @@ impl Activity {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn quiet(now: Instant) -> Activity {
@@ -151,6 +166,22 @@ mod tests {
         };
         assert!(!needs_output(|stats| stats.frame_rx.stream += 1));
         assert!(needs_output(|stats| stats.frame_rx.max_data += 1));
+        assert!(needs_output(|stats| stats.frame_rx.immediate_ack += 1));
         assert!(needs_output(|stats| stats.path.lost_packets += 1));
+    }
+
+    #[test]
+    fn new_data_needs_output_unless_quinn_delays_its_acknowledgement() {
+        let now = Instant::now();
+        let idle_timer = Some(now + Duration::from_secs(60));
+        let (mut activity, mut stats) = (quiet(now), ConnectionStats::default());
+        stats.frame_rx.stream += 1;
+        activity.notice_urgent_ack(now, &stats, Some(now + ACK_DELAY));
+        assert!(!activity.should_send());
+        activity.notice_urgent_ack(now, &stats, idle_timer);
+        assert!(!activity.should_send());
+        stats.frame_rx.stream += 1;
+        activity.notice_urgent_ack(now, &stats, idle_timer);
+        assert!(activity.should_send());
     }
 }

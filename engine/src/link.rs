@@ -116,6 +116,7 @@ impl Link {
         if self.activity.after_input(now, &stats) && stats.frame_rx.handshake_done > 0 {
             self.transport.flight.confirm_handshake(); // quinn has no event for this frame
         }
+        self.activity.notice_urgent_ack(now, &stats, self.quic.poll_timeout());
         if let Some(Source { remote, address }) = source {
             if remote != self.remote && remote == self.quic.remote_address() {
                 self.remote = remote;

@@ -79,6 +79,60 @@ def test_a_lost_first_packet_is_repeated_after_a_fifth_of_a_second() -> None:
     assert link.is_ready
 
 
+def quiet_stream():
+    """Return an idle pair, and two functions: one sends a packet, and the other returns the received bytes."""
+    pair = Pair()
+    link, _, _, server = pair.connect()
+    stream = link.open_stream()
+
+    def send(data, *, is_lost=False):
+        pair.drop = lambda *_: is_lost
+        link.send(stream, data)
+        pair.run(0.0001)
+        pair.drop = None
+
+    for _ in range(100):  # The estimate of the round trip settles.
+        send(b"-")
+        send(b"-")
+        pair.run(0.05)
+    pair.run(1)
+    server.received.clear()
+    return pair, send, lambda: server.received.get(stream)
+
+
+def test_a_packet_after_a_gap_is_acknowledged_immediately() -> None:
+    pair, send, received = quiet_stream()
+    send(b"a", is_lost=True)
+    pair.run(0.002)
+    send(b"b")
+    pair.run(0.015)  # A delayed acknowledgement takes 25 ms.
+    assert received() == b"ab"
+
+
+def test_a_loss_probe_is_acknowledged_immediately() -> None:
+    pair, send, received = quiet_stream()
+    pair.trace.clear()
+    send(b"a", is_lost=True)
+
+    def is_second_probe(*_):  # A second datagram would hasten the acknowledgement anyway.
+        return len(pair.trace) > 2 and all(source == CLIENT[0] for _, source, _ in pair.trace)
+
+    pair.drop = is_second_probe
+    while len(pair.trace) < 2:
+        pair.run(0.001)
+    pair.run(0.015)
+    assert received() == b"a"
+
+
+@pytest.mark.usefixtures("native")
+def test_the_acknowledgement_of_a_packet_in_order_waits_for_a_response() -> None:
+    pair, send, _ = quiet_stream()
+    pair.trace.clear()
+    send(b"a")
+    pair.run(0.015)
+    assert [source for _, source, _ in pair.trace] == [CLIENT[0]]
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("native")
 def test_heavy_reordering_leaves_most_of_the_rate() -> None:
