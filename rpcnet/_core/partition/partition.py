@@ -40,7 +40,8 @@ A node is halted for any of four reasons:
   stable point, or when all voters are back. Otherwise a node that moves between two sides would make both writable in
   turns.
 * Its failure detector reports that the node itself is cut off (*isolated*). The detector then accuses nobody, so the
-  count of lost voters means nothing.
+  count of lost voters means nothing. This halt outlasts the isolation, until all members have answered
+  (``roll_call.py``), or else until the detector has had the time to give up the silent ones.
 * It follows halted members. ``StaticQuorum`` does not need this, because its number decides.
 * With ``StaticQuorum`` and ``LeaseQuorum``: it has no valid *proof* that a quorum has answered recently
   (``prover.py``).
@@ -97,6 +98,7 @@ from .halt_follower import HaltFollower, Trust
 from .lease_prover import LeaseProver
 from .prover import Proof, Prover
 from .renewal import Renewal
+from .roll_call import RollCall
 from .sides import Side, decide
 from .standings import AskStanding, Standing
 from .voters import Voters
@@ -110,8 +112,8 @@ _ROUNDING = 1e-9  # Keeps rounding errors from deciding a comparison of floats.
 _MOST_NAMES = 20
 _LAST_RESORT = "If the network is whole and no node becomes writable, stop all nodes, and only then start them again"
 _SUSPICIONS_OF_ISOLATED = 5.0
-"""An isolated node stays halted for at least this many durations of a suspicion. Its detector declares the other nodes
-failed after four."""
+"""An isolated node stays halted for at least this many durations of a suspicion, unless all members answer it. Its
+detector declares the other nodes failed after four."""
 
 
 def stable_time(config: PartitionConfig, pause_tolerance: float, n_members: int) -> float:
@@ -160,7 +162,7 @@ class PartitionSnapshot:
     isolated_until: float | None = None
     """Until when this node counts as cut off after a report by its detector, in Trio time; None if it is not cut off.
 
-    The time is infinite from ``SelfIsolated`` on. ``IsolationEnded`` sets the real end, a little later.
+    The time is infinite from ``SelfIsolated`` on. ``IsolationEnded`` sets the latest end.
     """
     suspected: tuple[str, ...] = ()
     """The ids of the suspect voters that may still refute."""
@@ -229,7 +231,8 @@ class PartitionMachine:
 
     1. The voters that are not missing are a quorum. ``_quorum`` counts them anew each time.
     2. The node is not cut off: ``_isolated_until`` is None. ``SelfIsolated`` makes that time infinite,
-       ``IsolationEnded`` sets the real end, and :meth:`on_timer` clears it at that end.
+       and ``IsolationEnded`` sets the latest end. ``_end_isolation`` clears it at that end, or when the roll call is
+       complete.
     3. The node does not follow halted members (``_follows``). ``_conclude`` begins and ends following. A stable point,
        the adoption of newer voters (:meth:`hear`) or the lease can end it too.
     4. The node is not held back (``_is_held_back``). ``_hold_back`` describes who sets and clears that flag.
@@ -316,6 +319,9 @@ class PartitionMachine:
         self._unstable_since = now
         """The time of the first change after the last stable point. ``_postpone`` counts its minute from this time."""
         self._isolated_until: float | None = None
+        self._renews = renews
+        self._roll_call: RollCall | None = None
+        """Only exists while ``_isolated_until`` is finite, and only with a strategy."""
         if last is not None:
             self._adopt(last, now)
         self._hold_back()
@@ -329,7 +335,7 @@ class PartitionMachine:
         self._since = last.since
         self._is_suspected = last.is_suspected
         self._is_held_back = last.is_held_back
-        self._isolated_until = last.isolated_until
+        self._stay_isolated(last.isolated_until, now)
         self._voters.follower = last.follower
         for node in last.lost:
             self._voters.put(node)
@@ -416,6 +422,8 @@ class PartitionMachine:
         first = self._stable_at()
         if self._isolated_until != math.inf:  # ``earlier`` ignores None, which means that the node is not cut off.
             first = earlier(first, self._isolated_until)
+        if self._roll_call is not None:
+            first = earlier(first, self._roll_call.round_at)
         if self._has_generations:
             # The next step of the generations, and the next time to ask other nodes to confirm the voters.
             first = earlier(first, min(self._renewal.at, self._renewal.confirmations.round_at))
@@ -466,12 +474,12 @@ class PartitionMachine:
                 return []  # This event comes in every probe period. The events of the joins call ``hasten`` anyway.
         self._renewal.hasten(now)  # The members are about to change, so the next step of renewal comes soon.
         if isinstance(event, SelfIsolated):
-            self._isolated_until = math.inf
+            self._stay_isolated(math.inf, now)
             self._become_unsure()
         if isinstance(event, IsolationEnded) and self._isolated_until == math.inf:
-            # The halt lasts a little longer, until the detector has given up the nodes that are really gone.
+            # Unless all members answer, the halt lasts until the detector has given up the nodes that are really gone.
             suspicion = self._suspicion_time()
-            self._isolated_until = max(event.since + _SUSPICIONS_OF_ISOLATED * suspicion, now + suspicion)
+            self._stay_isolated(max(event.since + _SUSPICIONS_OF_ISOLATED * suspicion, now + suspicion), now)
 
         # Events about members.
         if isinstance(event, DeathConfirmed) and self._voters.drop_dead(event.node_id):
@@ -545,14 +553,21 @@ class PartitionMachine:
         if isinstance(message, AskStanding):
             self._renewal.answer(message, now, is_writable=self._voters_allow())
             return []
+        if self._roll_call is not None:
+            self._roll_call.note(message, now)
+        if self._has_generations:  # Without generations, only the roll call asks.
+            self._compare_voters(message, now)
+        return self._conclude(now, 0)
+
+    def _compare_voters(self, standing: Standing, now: float) -> None:
+        """Let another node's answer confirm this node's voters, or replace them."""
         if self._voters_allow():
             # This node is writable, so the answer can confirm its voters. Only a halted node may adopt other voters.
-            self._renewal.confirmations.note(message, now)
-        elif self._renewal.take(message, now):
+            self._renewal.confirmations.note(standing, now)
+        elif self._renewal.take(standing, now):
             # This halted node has adopted the voters of a writable one.
             self._is_held_back = False
             self._postpone(now)
-        return self._conclude(now, 0)
 
     def on_timer(self, now: float) -> list[ClusterEvent]:
         """Count unrefuted suspicions as losses, renew the proof and the voters, and settle a stable point."""
@@ -560,11 +575,10 @@ class PartitionMachine:
         if self.prover is not None and now >= self.prover.next_step_at:
             self.prover.step(now)
         if self._isolated_until is not None and now >= self._isolated_until:
-            self._isolated_until = None
-            # The count of lost voters means something again, so a stable point must judge it.
-            if self._changed_at is None:
-                self._restart_clock(now)
+            self._end_isolation(now)
         events = self._conclude(now, 0)
+        if self._roll_call is not None and now >= self._roll_call.round_at:
+            self._renewal.outbox += self._roll_call.ask(now)
 
         # Renew the voters, or else ask other nodes to confirm them. Without generations, ``round_at`` is infinite.
         if self._has_generations and now >= self._renewal.at:
@@ -581,6 +595,21 @@ class PartitionMachine:
             self._restart_clock(now)
             return events
         return events + self._settle(now, 0)
+
+    def _stay_isolated(self, until: float | None, now: float) -> None:
+        """Set ``_isolated_until``. If the time is finite, begin a roll call, which can end the halt sooner."""
+        self._isolated_until = until
+        self._roll_call = None
+        is_waiting = until is not None and until < math.inf
+        if is_waiting and self._config.strategy is not None:
+            self._roll_call = RollCall(self._voters, self._renews, now)
+
+    def _end_isolation(self, now: float) -> None:
+        """Stop counting this node as cut off."""
+        self._stay_isolated(None, now)
+        # The count of lost voters means something again, so a stable point must judge it.
+        if self._changed_at is None:
+            self._restart_clock(now)
 
     def _restart_clock(self, now: float) -> None:
         """Begin the wait for a stable point anew."""
@@ -638,6 +667,9 @@ class PartitionMachine:
             self._is_suspected = True
             self._restart_clock(now)
             events.append(self._suspicion(now, cause))
+
+        if self._roll_call is not None and self._roll_call.is_complete:
+            self._end_isolation(now)
 
         # Decide whether this node is halted: because it follows others, and then because of its own count.
         if self._considers_halts:

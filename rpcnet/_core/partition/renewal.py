@@ -322,7 +322,7 @@ class Renewal:
 
     # --- questions and answers
     #
-    # The one question, `AskStanding`, has two uses, and `answer` replies to both with a `Standing`:
+    # The one question, `AskStanding`, has two uses here, and `answer` replies to both with a `Standing`:
     #
     # * A halted node looks for newer voters. It asks in `_ask`, and processes the answers in `take`.
     # * A writable node wants its generations confirmed. It asks in `ask_to_confirm`, and `confirmations` keeps count.

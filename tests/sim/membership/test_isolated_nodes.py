@@ -7,6 +7,7 @@ import trio
 from _observations import one_cluster, subjects
 from _world import seen
 
+import rpcnet
 from rpcnet.testing import SimulatedCluster, run
 
 NAMES = {f"n{i}" for i in range(10)}
@@ -54,3 +55,28 @@ def test_a_node_that_receives_almost_nothing_causes_no_false_failures() -> None:
 
     trace = run(scenario, seed=5)
     assert subjects([entry for entry in trace if entry.node != "n9"], "NodeFailed") <= {"n9"}
+
+
+async def acquire() -> bool:
+    return False
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", [rpcnet.KeepMajority(), rpcnet.StaticQuorum(2), rpcnet.LeaseQuorum(acquire)])
+def test_short_cuts_of_one_node_after_another_only_halt_each_node_briefly(strategy) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        nodes = await cluster.start(3, config=rpcnet.NodeConfig(partition=rpcnet.PartitionConfig(strategy=strategy)))
+        await cluster.converged()
+        await trio.sleep(20)
+        for alone in nodes:
+            async with alone.node.events(rpcnet.SelfIsolated) as events:
+                cluster.partition([node for node in nodes if node is not alone], [alone])
+                with trio.fail_after(10):
+                    await anext(aiter(events))
+            await trio.sleep(0.1)
+            assert not alone.node.membership.writable
+            cluster.repair()
+            await trio.sleep(8)
+            assert all(node.node.membership.writable for node in nodes)
+
+    run(scenario)
