@@ -9,6 +9,7 @@ export DEBIAN_FRONTEND=noninteractive
 records=$(mktemp -d)
 started=0  # background steps
 finished=0
+verdict=  # the last line of the output, if a script has one
 
 # step COMMAND...: run a command, and record its time and its result.
 step() {
@@ -52,6 +53,7 @@ finish() {
         printf '=== %3d:%02d  in total\n' $((SECONDS / 60)) $((SECONDS % 60))
     fi
     if grep -q '  FAILED  ' "$records/summary"; then status=1; fi
+    if [ -n "$verdict" ]; then echo "$verdict"; fi
     rm -r "$records"
     exit $status
 }

@@ -27,6 +27,8 @@ PROGRAMS = (
     "mktemp",
     "nice",
     "rm",
+    "sed",
+    "tail",
     "tee",
     "touch",
     "test",
@@ -51,12 +53,110 @@ def run(tmp_path):
         variables["PATH"] = os.fspath(tmp_path / "bin")
         return subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
 
+    (tmp_path / ".gitignore").write_text("/bin\n/.release\n/.venv\n")
+    run("git", "init")
+    commit(run)
+    (tmp_path / "tests").mkdir()
+    release = run("git", "rev-parse", "--short", "HEAD").stdout.strip()
+    (tmp_path / "tests/test_released_api.py").write_text(f'RELEASES = (\n    "0123abcd",\n    "{release}",\n)\n')
+    commit(run)
     return run
+
+
+COMMIT = "git add --all && git -c user.name=test -c user.email=test@example.invalid commit --quiet --message change"
+
+
+def commit(run):
+    run("bash", "-c", COMMIT).check_returncode()
+
+
+@pytest.fixture
+def change(run, tmp_path):
+    """Return a function that commits a change to a file. The steps only do what the variable with their name says."""
+    script = tmp_path / ".ci/release"
+    short_steps = 'for name in "${steps[@]}"; do eval "step_$name() { eval \\"\\${$name:-}\\"; }"; done\n'
+    script.write_text(script.read_text().replace("# --- The command\n", short_steps))
+    (tmp_path / "Makefile").write_text(".DEFAULT:\n\t@:\n")
+    commit(run)
+
+    def change(name):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        with (tmp_path / name).open("a") as file:
+            file.write("more\n")
+        commit(run)
+
+    return change
 
 
 def listed_steps(run):
     """Return the steps of every release, those with a subject, and those on request."""
-    return [line.partition(":")[2].split() for line in run(".ci/release", "--list").stdout.splitlines()]
+    return [line.partition(":")[2].split() for line in run(".ci/release", "--list").stdout.splitlines()[:3]]
+
+
+def release(run, **variables):
+    """Run the script without arguments; return the steps that it has run, and whether the commit is ready."""
+    done = run(".ci/release", **variables)
+    is_ready = done.stdout.endswith(" is ready to tag\n")
+    assert (done.returncode == 0) == is_ready == ("ready to tag" in done.stdout), done
+    return set(re.findall(r"(?m)^=== run (\w+)", done.stdout)), is_ready
+
+
+def test_it_chooses_the_steps_whose_subject_has_changed_since_the_last_release(run, change):
+    change("rpcnet/_dashboard/page.py")
+    change("rpcnet/_util/logs.py")
+    assert release(run) == ({*listed_steps(run)[0], "dashboard", "log_export", "windows"}, True)
+
+
+@pytest.mark.usefixtures("change")
+def test_a_further_run_repeats_only_the_steps_that_have_failed(run):
+    assert release(run, slurm="false", extras="false") == (set(listed_steps(run)[0]), False)
+    assert run(".ci/release", "--list").stdout.endswith("due now: extras slurm\n")
+    assert run(".ci/release", "extras").returncode == 0
+    assert release(run) == ({"slurm"}, True)
+    assert release(run) == (set(), True)
+
+
+@pytest.mark.usefixtures("change")
+def test_a_step_that_fails_after_it_has_passed_is_due_again(run):
+    release(run)
+    run(".ci/release", "slurm", slurm="false")
+    assert release(run) == ({"slurm"}, True)
+
+
+def test_a_change_to_the_code_voids_all_steps_and_a_change_to_the_manual_only_its_readers(run, change):
+    release(run)
+    change("CHANGELOG.md")
+    change("docs/reference/values.md")
+    assert release(run) == ({"manual"}, True)
+    change("docs/long-runs.md")
+    assert release(run) == ({"manual", "slurm"}, True)
+    change("rpcnet/node.py")
+    assert release(run) == (set(listed_steps(run)[0]), True)
+
+
+@pytest.mark.usefixtures("change")
+def test_a_commit_during_the_run_voids_the_steps_up_to_it(run):
+    assert not release(run, lowest=f"touch new.py && {COMMIT}")[1]
+    repeated, is_ready = release(run)
+    assert repeated - {"pythons", "extras"} == {"ssh", "slurm", "lowest"}  # The background steps run at any time.
+    assert is_ready
+
+
+@pytest.mark.usefixtures("change")
+def test_uncommitted_changes_are_not_released_and_get_no_record(run, tmp_path):
+    (tmp_path / "fix.py").touch()
+    assert "Commit your changes first" in run(".ci/release").stderr
+    assert "is not recorded" in run(".ci/release", "slurm").stdout
+    (tmp_path / "fix.py").unlink()
+    assert "slurm" in release(run)[0]
+
+
+@pytest.mark.usefixtures("change")
+def test_a_clone_without_the_last_release_is_refused(run, tmp_path):
+    (tmp_path / "tests/test_released_api.py").write_text('RELEASES = (\n    "0123abcd",\n)\n')
+    commit(run)
+    assert release(run) == (set(), False)
+    assert "does not contain the last release, 0123abcd" in run(".ci/release").stderr
 
 
 def test_without_arguments_it_times_each_step_of_every_release_even_after_a_failure(run):
@@ -107,7 +207,7 @@ def test_the_marked_tests_of_each_file_belong_to_one_step(run, tmp_path):
     for program in needed - set(PROGRAMS):
         (tmp_path / "bin" / program).symlink_to(shutil.which("true"))
     (tmp_path / "Makefile").write_text("test-all:\n\t$(info pytest $(ARGS))\n.DEFAULT:\n\t@true\n")
-    output = run(".ci/release", *set(re.findall(r"marked_tests ([a-z]+)", script)), "dashboard").stdout
+    output = run(".ci/release", *set(re.findall(r"marked_tests ([a-z]+)", script)), "dashboard", "manual").stdout
     commands = [shlex.split(line) for line in output.splitlines() if line.startswith("pytest ")]
 
     def selects(command, file):
@@ -127,10 +227,11 @@ def test_the_page_lists_each_step_in_its_group(run):
     assert set(defined) == set().union(*listed_steps(run))
 
 
-def test_the_subjects_of_the_steps_exist():
-    paths = re.findall(r"`(\w+/[\w/.]*)`", PAGE.read_text("utf-8"))
-    assert paths
-    assert [path for path in paths if not (ROOT / path).exists()] == []
+def test_each_step_with_a_subject_has_one_whose_paths_exist(run):
+    script = 'source .ci/release_plan.sh; echo "${!subject_of[*]}"; echo "${subject_of[*]} ${pages_of[*]}"'
+    names, _, paths = run("bash", "-c", script).stdout.partition("\n")
+    assert set(names.split()) == set(listed_steps(run)[1])
+    assert [path for path in paths.split() if not tracked(path)] == []
 
 
 @pytest.mark.parametrize(
