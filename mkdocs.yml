@@ -17,19 +17,6 @@ nav:
       - The core: trio.md
       - comparison.md
       - Examples: source/examples/README.md
-  - Scripts:
-      - executor.md
-      - porting.md
-      - hosts.md
-      - project-files.md
-      - long-runs.md
-  - Use cases:
-      - pipelines.md
-      - grpc.md
-      - job-farm.md
-      - availability.md
-      - autoscaling.md
-      - pools.md
   - Write services:
       - services.md
       - handlers.md
@@ -59,6 +46,19 @@ nav:
       - operations.md
       - observability.md
       - troubleshooting.md
+  - Use cases:
+      - pipelines.md
+      - grpc.md
+      - job-farm.md
+      - availability.md
+      - autoscaling.md
+      - pools.md
+  - Scripts:
+      - executor.md
+      - porting.md
+      - hosts.md
+      - project-files.md
+      - long-runs.md
   - Reference:
       - reference/settings.md
       - command-line.md
