@@ -295,4 +295,6 @@ def _command(item: pytest.Item) -> str:
     path = os.path.relpath(item.config.rootpath / file, item.config.invocation_params.dir)
     hashes = os.environ.get("PYTHONHASHSEED", "random")
     before = "" if hashes in ("", "random") else f"PYTHONHASHSEED={hashes} "
+    if os.environ.get("RPCNET_ENGINE") == "native":  # The same seed gives another run with the default engine.
+        before += "RPCNET_ENGINE=native "
     return before + shlex.join(["pytest", f"{path}::{name}", *more])

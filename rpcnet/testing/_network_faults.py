@@ -25,6 +25,7 @@ import attrs
 from rpcnet._simulator.net.latency import AnyLatency, Latency, as_latency
 from rpcnet._simulator.net.memory import Link, LinkSettings
 from rpcnet._simulator.net.memory_links import Bottleneck
+from rpcnet.errors import ConfigError
 
 from ._arguments import Host, Hosts, hosts_of, names_of, records_of
 from ._cluster_state import ClusterState
@@ -125,6 +126,9 @@ class NetworkFaults(ClusterState):
         Raises:
             ConfigError: a number is out of range.
         """
+        argument: object = latency
+        if isinstance(argument, tuple | list):
+            raise ConfigError(f"set_latency: {latency!r}: pass a range as two arguments, latency and high")
         if high is None:
             latency = as_latency(latency, "set_latency")
         elif isinstance(latency, AnyLatency):

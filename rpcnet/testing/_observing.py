@@ -12,9 +12,12 @@ The rules of this file:
 
 * Recording must not change the run: it sends no byte, draws no random number, and runs no code of the application. So
   values are shown as plain CBOR, as they are on the wire, and not as the application's classes.
-* The number of a call is not sent, so the server's recorder cannot know it. Instead, all recorders of a run share one
-  ``Calls`` object. A retry or a handler finds its call there by the *key* of the call: the caller, the method and the
-  arguments. Concurrent calls with equal keys may therefore swap their numbers.
+* The number of a call is not sent. Instead, all recorders of a run share one ``Calls`` object. A retry finds its call
+  there by the ``order`` that the attempts of a call share, and a handler by its request (``_call_identity.py``).
+* Values are recorded up to ``_MAX_VALUE`` characters, so that a report can find an id inside an object. The report
+  shortens them further.
+* Real nodes must not pay for the trace. So ``watched_callers`` wraps three methods of the client during a run, where
+  an ordinary hook would be on the path of every call.
 * Calls of built-in services and rpcnet's own log are left out, because the events in the trace already say the same.
 
 ``_simulator/traces/`` recognizes these entries by their first word, such as "calls" or "serves".
@@ -25,37 +28,46 @@ from __future__ import annotations
 import functools
 import logging
 import reprlib
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import count
-from typing import Any
+from typing import Any, TypeVar
 
 import attrs
 import cbor2
+import trio
 
 from rpcnet._clients.attempt import Attempt
-from rpcnet._clients.targets import Peer
-from rpcnet._core.calls.calls import Returned
+from rpcnet._clients.caller import Caller
+from rpcnet._clients.targets import Peer, status_of
+from rpcnet._core.calls.calls import OutgoingCalls, Returned
 from rpcnet._handlers.periodic_calls import is_own_call
+from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._net.rpc.expiries import Expiries, Expiry
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.definitions import BUILTIN_PREFIX
+from rpcnet._simulator.net.patching import assigned
+from rpcnet._simulator.traces.recorder import MAX_ENTRIES
 from rpcnet._util.bounded_dict import BoundedDict
-from rpcnet.errors import StatusError
+from rpcnet.errors import RpcNetError, StatusError
 from rpcnet.service import MethodDefinition
 
+from ._call_identity import Port, Requests, content_of
 from ._nodes import Process, current_process
 
-_MAX_MATCHED = 4096
-"""How many recent calls are remembered for matching."""
-_MAX_DECODED_BYTES = 512
+T = TypeVar("T")
+_MAX_DECODED_BYTES = 16_384
 """Only the size of a longer body is shown."""
-_MAX_VALUE = 60
+_MAX_CACHED_BYTES = 512
+_MAX_VALUE = 1000
 """The maximum number of characters for the arguments or the result of a call."""
 _MAX_TEXT = 200
 """The maximum number of characters for an error or a log message."""
 _REPR = reprlib.Repr()
-_REPR.maxstring = _REPR.maxother = 48
+# One long string or list must leave room for the fields that follow it.
+_REPR.maxstring = _REPR.maxother = 100
+_REPR.maxlist = _REPR.maxtuple = _REPR.maxset = _REPR.maxfrozenset = 32
+_REPR.maxdict = 64
 
 
 def shortened(text: str, most: int = _MAX_TEXT) -> str:
@@ -74,15 +86,19 @@ def described(error: BaseException) -> str:
 def _shown(body: bytes, *, is_list: bool = False) -> str:
     """Return a short text for a serialized result, or for serialized arguments if ``is_list`` is true."""
     if len(body) <= _MAX_DECODED_BYTES:
+        decode = _decoded_with_cache if len(body) <= _MAX_CACHED_BYTES else _decoded
         with suppress(Exception):
-            return _decoded(bytes(body), is_list=is_list)
+            return decode(bytes(body), is_list=is_list)
     return f"<{len(body)} bytes>" if body else ""
 
 
-@functools.lru_cache(maxsize=_MAX_MATCHED)  # A search with Hypothesis makes the same calls under each fault schedule.
 def _decoded(body: bytes, *, is_list: bool) -> str:
     value = cbor2.loads(body)
     return shortened(", ".join(map(_REPR.repr, value if is_list else [value])), _MAX_VALUE)
+
+
+# A search makes many of the same calls under each fault schedule.
+_decoded_with_cache = functools.lru_cache(maxsize=4096)(_decoded)
 
 
 @attrs.define(eq=False)
@@ -93,44 +109,40 @@ class _Call:
     text: str
     """The method and its arguments, as in ``Shop.order('tea')``."""
     attempts: int = 0
+    is_waiting: bool = False
+    """Whether the call waits for a worker or a slot, so that no attempt would record its failure."""
 
 
 class Calls:
-    """The recent calls of all endpoints of one run, through which retries and handlers find their call.
+    """The calls of all endpoints of one run, through which retries and handlers find their call.
 
-    Each attempt of a call goes through these steps:
-
-    1. ``on_attempt`` of the caller's recorder creates the call, or finds it in ``latest`` if this is a retry. It stores
-       the call in ``latest``, and also in ``unserved`` if the attempt has a server.
-    2. ``on_start`` of the server's recorder takes the call out of ``unserved``, and keeps it until ``on_end``.
-    3. The attempt ends at the caller, and the call leaves ``unserved`` if no handler has taken it. After an error, the
-       call is stored in ``latest`` again for its next attempt, because an equal call may have replaced it there.
+    Args:
+        parameters: receives the names of the parameters of each method that is served.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, parameters: dict[str, tuple[str, ...]]) -> None:
         self._numbers = count(1)
-        self.latest: BoundedDict[Hashable, _Call] = BoundedDict(_MAX_MATCHED)
-        """The latest call under each identifier. A call is stored under up to three, the most precise first:
-
-        1. its ``order``, the unique number by which the client sorts the calls that wait for a free slot of a server.
-           It is only stored after an attempt has found no server or no slot, and the next attempt removes it;
-        2. its key together with its deadline;
-        3. its key alone.
-        """
-        self.unserved: BoundedDict[Hashable, dict[_Call, None]] = BoundedDict(_MAX_MATCHED)
-        """The calls that were sent but whose handler has not started, by (key, name of the server), oldest first."""
+        self.parameters = parameters
+        self.by_order: BoundedDict[int, _Call] = BoundedDict(MAX_ENTRIES)
+        """The calls that may get another attempt, by the number with which clients sort waiting calls."""
+        self.requests: Requests[_Call] = Requests()
 
     def new(self, method: str, body: bytes) -> _Call:
         """Give a call its number."""
         return _Call(next(self._numbers), f"{method}({_shown(body, is_list=True)})")
 
 
+def _order_of(attempt: Attempt[Any]) -> int:
+    """Return the ``order`` of the first attempt of a call. The shared ``request`` keeps it, once there is one."""
+    return (attempt.request or attempt).order
+
+
 @attrs.define(eq=False)
 class CallRecorder:
     """Records the calls that one endpoint makes and serves. It implements the endpoint's ``CallObserver``."""
 
-    _name: str
-    """The name of the endpoint."""
+    _port: Port
+    """The name and the address of the endpoint."""
     _calls: Calls
     _note: Callable[[str, int], None]
     """Adds an entry to the trace, given its description and the number of its call."""
@@ -151,54 +163,61 @@ class CallRecorder:
         if attempt.target.is_builtin:
             return
         calls = self._calls
-        method = attempt.target.full_name
+        order = _order_of(attempt)
+        earlier = None if is_first else calls.by_order.get(order)
+        call = earlier or calls.new(attempt.target.full_name, attempt.body)
+        calls.by_order[order] = call
         # The client's own callback for the end of the attempt. It is None if the attempt has no server.
         client_on_end = attempt.count_end
 
-        # Find the call that a retry belongs to, by the most precise identifier that is known.
-        key = _key(self._name, method, attempt.body)
-        key_and_deadline = (key, attempt.deadline)
-        # All attempts of a call have the `order` of the first. Their shared `request` keeps it, once there is one.
-        order = (attempt.request or attempt).order
-        earlier = None
-        if not is_first:
-            earlier = calls.latest.pop(order, None) or calls.latest.get(key_and_deadline) or calls.latest.get(key)
-        call = earlier or calls.new(method, attempt.body)
-        calls.latest[key] = call
-        calls.latest[key_and_deadline] = call
-
         if attempt.peer is None or client_on_end is None:
-            # Nothing was sent. Store the call under its order too, so that its next attempt finds it.
-            calls.latest[order] = call
-            self._note(f"finds no free worker for {call.text}", call.number)
+            call.is_waiting = True
+            is_queued = attempt.is_in_flight  # There are workers, but none has a free slot.
+            where = "" if attempt.target.node is None else f" at {attempt.target.node}"
+            self._note(f"finds no {'free' if is_queued else 'available'} worker for {call.text}{where}", call.number)
             return
+        call.is_waiting = False
         call.attempts += 1
         where = attempt.peer.name or attempt.peer.address
         self._note(f"calls {call.text}, attempt {call.attempts} at {where}", call.number)
 
-        # Leave the call where the server's recorder will look for it, in `on_start`.
-        unserved = calls.unserved.get((key, attempt.peer.name), {})
-        calls.unserved[key, attempt.peer.name] = unserved
-        unserved[call] = None  # The dict serves as a set that keeps its order.
-
         def end(peer: Peer, error: StatusError | None) -> None:
             """Record the outcome of the attempt, and then pass it on to the client."""
-            unserved.pop(call, None)
             if error is None:
+                calls.by_order.pop(order, None)
                 text = f"gets the result of {call.text}"
             elif isinstance(error, Returned):
                 # The server had no free slot, so the call goes back into its queue. That does not count as an attempt.
-                calls.latest[order] = call
                 call.attempts -= 1
+                call.is_waiting = True
                 text = f"gets no slot for {call.text}"
             else:
-                # An equal call may have replaced this call in `latest`. The next retry belongs to the call that failed.
-                calls.latest[key_and_deadline] = call
                 text = f"fails {call.text}: {described(error)}"
             self._note(text, call.number)
             client_on_end(peer, error)
 
         attempt.count_end = end  # Wrap the client's callback, to learn when the attempt ends.
+
+    def on_send(self, attempt: Attempt[Any], session: ClientSession) -> None:
+        """At the caller, note that the current task is about to send an attempt on a connection."""
+        call = self._calls.by_order.get(_order_of(attempt))
+        if call is not None and attempt.peer is not None:
+            content = content_of(attempt.target.full_name, attempt.body)
+            self._calls.requests.will_send(self._port, attempt.peer.name or "", session, call, content)
+
+    def until_the_end(self, attempt: Attempt[Any], retries: Awaitable[T]) -> Awaitable[T]:
+        """At the caller, wrap the wait for all attempts of a call, to record a failure while it has no worker."""
+        call = self._calls.by_order.get(_order_of(attempt))
+        return retries if call is None else self._await_retries(call, attempt.deadline, retries)
+
+    async def _await_retries(self, call: _Call, deadline: float, retries: Awaitable[T]) -> T:
+        try:
+            return await retries
+        except (RpcNetError, trio.Cancelled) as error:
+            if call.is_waiting:
+                reason = described(error if isinstance(error, RpcNetError) else status_of(error, deadline))
+                self._note(f"fails {call.text}: {reason}", call.number)
+            raise
 
     def add_expiry(self, at: float, expire: Callable[[], None]) -> Expiry:
         """Set the timer that calls ``expire`` at the deadline of a call, or when it is time to hedge the call.
@@ -218,13 +237,10 @@ class CallRecorder:
         calls = self._calls
         if name.startswith(BUILTIN_PREFIX):
             return
-        key = _key(call.session.peer_name, name, call.body)
-        # A caller that knows the server only by its address has left the call under an empty name.
-        unserved = calls.unserved.get((key, self._name)) or calls.unserved.get((key, ""), {})
-        # Take the oldest call that waits for this server, or else the latest call with this key, or else a new call.
-        served = next(iter(unserved), None) or calls.latest.get(key) or calls.new(name, call.body)
+        if name not in calls.parameters:
+            calls.parameters[name] = tuple(parameter.name for parameter in method.parameters)
+        served = calls.requests.find(self._port, call, name) or calls.new(name, call.body)
         self._serving[call] = served
-        unserved.pop(served, None)
         verb = "runs" if is_own_call(call) else "serves"  # A periodic method has no caller.
         self._note(f"{verb} {served.text}", served.number)
 
@@ -248,9 +264,35 @@ class CallRecorder:
             self._note(f"returns {_shown(answer) or None} from {served.text}", served.number)
 
 
-def _key(caller: str | None, method: str, body: bytes) -> Hashable:
-    """Return what both the caller and the server know about a call. Only the beginning of a long body is compared."""
-    return caller, method, len(body), bytes(body[:_MAX_DECODED_BYTES])
+@contextmanager
+def watched_callers(calls: Calls) -> Iterator[None]:
+    """Inside the block, let the recorders see when a client sends a request, and when it gives a call up."""
+    with_head = Caller._with_head  # noqa: SLF001 - It builds the frame of every request.
+    with_retries = Caller._with_retries  # noqa: SLF001 - It runs for every call that does not succeed immediately.
+    begin = OutgoingCalls.begin
+
+    def watched_with_head(caller: Any, session: ClientSession, method: Any, target: Any, attempt: Any) -> Any:
+        if isinstance(recorder := caller._observer, CallRecorder):  # noqa: SLF001 - as above
+            recorder.on_send(attempt, session)
+        return with_head(caller, session, method, target, attempt)
+
+    def watched_with_retries(caller: Any, attempt: Any, outcome_of: Any) -> Any:
+        retries = with_retries(caller, attempt, outcome_of)
+        if isinstance(recorder := caller._observer, CallRecorder):  # noqa: SLF001 - as above
+            return recorder.until_the_end(attempt, retries)
+        return retries
+
+    def watched_begin(table: Any, waiter: Any) -> int:
+        request_id = begin(table, waiter)
+        calls.requests.note_request(table, request_id)
+        return request_id
+
+    with (
+        assigned(Caller, "_with_head", watched_with_head),
+        assigned(Caller, "_with_retries", watched_with_retries),
+        assigned(OutgoingCalls, "begin", watched_begin),
+    ):
+        yield
 
 
 @contextmanager

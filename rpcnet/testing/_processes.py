@@ -63,10 +63,11 @@ from rpcnet.errors import JoinError
 from rpcnet.events import ClusterEvent, EventsDropped, LinkDegraded, NodeEvent
 from rpcnet.node import Node
 
+from ._call_identity import Port
 from ._host_faults import HostFaults
 from ._killing import ShieldOpener, open_shields
 from ._nodes import DiskLoss, Process, SimulatedNode, current_process
-from ._observing import CallRecorder, Calls, described, recorded_log
+from ._observing import CallRecorder, Calls, described, recorded_log, watched_callers
 from ._virtual import virtual_machine
 
 RETRY_INTERVAL = 1.0
@@ -141,7 +142,7 @@ class Processes(HostFaults):
         """The killed processes that still have their connections; see ``_MAX_INTACT``."""
         self._opener = ShieldOpener()
         """Removes the shields of cancel scopes in the processes that unwind."""
-        self._calls = Calls()
+        self._calls = Calls(recorder.parameters)
         """Numbers the calls, so that the trace can connect the entries of a caller and of a server."""
         self._n_processes = 0
         """How many processes were ever started."""
@@ -169,6 +170,7 @@ class Processes(HostFaults):
         parts_in_use.clear()
         enter = supervision.patches.enter_context
         enter(recorded_log(lambda process, text: self._note_detail(process, process.name, "log", text)))
+        enter(watched_callers(self._calls))
         enter(default_limiter_from(_limiter_of_current_process))  # Each process has its own limit on threads.
         if supervision.is_strict:
             self._make_virtual()
@@ -192,7 +194,8 @@ class Processes(HostFaults):
         name = endpoint.name if process is self._scenario else process.name  # This name appears in the trace.
         note = partial(self._note_detail, process, name, "call")
         report = partial(self._report, process, name)
-        return CallRecorder(endpoint.name, self._calls, note, report, process, endpoint.expiries)
+        port = Port(endpoint.name, endpoint.address)
+        return CallRecorder(port, self._calls, note, report, process, endpoint.expiries)
 
     def _on_node(self, node: Node, state: str) -> None:
         """Note that a node of the calling process is now "joining", "open" or "closed"."""

@@ -70,6 +70,8 @@ class Reproduction:
     """The id of the test in pytest; empty outside pytest."""
     directory: Path | None
     """The directory for the traces of failed runs; None to save no traces."""
+    is_native: bool
+    """Whether the run uses the native engine, with which the same seed gives another run."""
 
     @classmethod
     def of(cls, scenario: Callable[..., object], seed: int, directory: str | Path | None) -> Reproduction:
@@ -77,7 +79,8 @@ class Reproduction:
         trace_dir = directory or read_variable(TRACE_DIR_VARIABLE)
         test = os.environ.get(_TEST_VARIABLE, "").rpartition(" (")[0]  # pytest appends the phase, as in " (call)".
         name = getattr(scenario, "__qualname__", type(scenario).__qualname__)
-        return cls(name, seed, test, Path(trace_dir) if trace_dir else None)
+        is_native = read_variable("RPCNET_ENGINE") == "native"
+        return cls(name, seed, test, Path(trace_dir) if trace_dir else None, is_native)
 
     @property
     def saves(self) -> bool:
@@ -87,7 +90,9 @@ class Reproduction:
     def explain(self, error: BaseException, *recorders: Recorder) -> None:
         """Save the trace of each run, and add notes to the error: how to reproduce it, and what happened."""
         test = f", in {self.test}" if self.test else ""
-        error.add_note(f"Seed {self.seed}. The same again: rpcnet.testing.run({self.scenario}, seed={self.seed}){test}")
+        engine = " with RPCNET_ENGINE=native" if self.is_native else ""
+        call = f"rpcnet.testing.run({self.scenario}, seed={self.seed})"
+        error.add_note(f"Seed {self.seed}. The same again: {call}{engine}{test}")
         if self.directory is not None:
             for number, recorder in enumerate(recorders, 1):
                 error.add_note(self._save(self.directory, recorder, f"-run{number}" if len(recorders) > 1 else ""))

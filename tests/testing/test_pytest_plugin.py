@@ -38,6 +38,7 @@ def _run_pytest(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> R
     monkeypatch.delenv("CI", raising=False)  # there pytest's summary repeats whole messages
     monkeypatch.delenv("BUILD_NUMBER", raising=False)
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    monkeypatch.delenv("RPCNET_ENGINE", raising=False)
 
     def run(source: str, *args: str, mode: bool = True) -> pytest.RunResult:
         if source:
@@ -381,3 +382,11 @@ def test_the_options_hold_for_one_session_only(run_pytest: Run) -> None:
     """
     run_pytest(source, "--rpcnet-check-determinism", "--rpcnet-trace-dir", "here").assert_outcomes(passed=1)
     assert not {"RPCNET_CHECK_DETERMINISM", "RPCNET_TRACE_DIR"} & os.environ.keys()
+
+
+@pytest.mark.slow
+def test_both_ways_to_repeat_a_failure_name_the_native_engine(run_pytest: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RPCNET_ENGINE", "native")  # The test opens no node, so the engine need not be installed.
+    text = said(run_pytest("async def test_it(simulated_cluster):\n    assert False"))
+    assert "The same again: RPCNET_ENGINE=native pytest test_it.py::test_it --rpcnet-seed 0" in text
+    assert "seed=0) with RPCNET_ENGINE=native, in test_it.py::test_it" in text

@@ -106,6 +106,8 @@ class Recorder:
         self.schedules: deque[object] = deque(maxlen=_MAX_SCHEDULES)
         """The latest faults of schedules, for the report of a failure. They are not a part of the trace, and the
         recorder only stores them for others."""
+        self.parameters: dict[str, tuple[str, ...]] = {}
+        """The names of the parameters of each method that was served. They too are only stored for the report."""
         self._gaps: dict[str, _Gap] = {}
         """The discarded records, by the name of their queue."""
         self._fingerprint = 0

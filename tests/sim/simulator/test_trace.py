@@ -244,7 +244,10 @@ async def failing(cluster: SimulatedCluster) -> None:
     raise KeyError("mine")
 
 
-def test_the_error_explains_how_to_repeat_the_run(request: pytest.FixtureRequest) -> None:
+def test_the_error_explains_how_to_repeat_the_run(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("RPCNET_ENGINE", raising=False)
     with pytest.raises(KeyError) as caught:
         run(failing, seed=11)
     [note] = caught.value.__notes__
