@@ -24,5 +24,5 @@ services:
       interval: 30s
       timeout: 10s
       start_period: 30s
-    stop_grace_period: 40s # longer than --drain-timeout
+    stop_grace_period: 60s # a stop can take 20 s longer than --drain-timeout
     restart: unless-stopped

@@ -14,7 +14,7 @@ spec:
     metadata:
       labels: {app: rpcnet-gateway, rpcnet-client: "true"}
     spec:
-      terminationGracePeriodSeconds: 50 # longer than preStop and --drain-timeout together
+      terminationGracePeriodSeconds: 70 # after preStop, a stop can take 20 s longer than --drain-timeout
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true

@@ -90,10 +90,10 @@ def test_a_rollout_is_slow_enough_for_the_voters_to_follow() -> None:
 
 
 def longest_stop(arguments: list[str]) -> float:
-    """Return the seconds from SIGTERM to the end of a command; docs/operations.md explains those of a node."""
+    """Return the seconds from SIGTERM to the end of a command; docs/reference/operations.md explains them."""
     if "--drain-timeout" not in arguments:
         return 0
-    return float(arguments[arguments.index("--drain-timeout") + 1]) + (20 if "agent" in arguments else 0)
+    return float(arguments[arguments.index("--drain-timeout") + 1]) + 20
 
 
 def test_every_stop_timeout_is_longer_than_the_longest_stop() -> None:
