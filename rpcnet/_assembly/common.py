@@ -12,7 +12,7 @@ from rpcnet._core.calls.bodies import Hello, ServiceEntry
 from rpcnet._net.addresses import format_address, is_loopback, is_relay, is_wildcard, parse_address
 from rpcnet._net.ports import Environment
 from rpcnet._net.relay.urls import RelayUrl, check_relay
-from rpcnet._net.rpc.client_session import LIVENESS_CHECKS
+from rpcnet._net.rpc.liveness import LIVENESS_CHECKS
 from rpcnet._net.rpc.session import PROTOCOL_MAX, PROTOCOL_MIN
 from rpcnet._net.security.identity import Security
 from rpcnet._net.seeds.seeds import Seed, SeedSource, check_seed

@@ -106,6 +106,11 @@ _BACKLOG_TIME = 1.0
 """Seconds within which callers notice a drain, and send the calls that have been waiting in their own queues."""
 _REFUSAL_TIME = 0.05
 """Seconds for sending the last refusals, after a drain has timed out."""
+_MAX_UPLOAD_TIME = 10.0
+"""The longest time for refusing the requests that keep arriving after a drain.
+
+It comes on top of the service objects' time, and must fit into the 20 s that a shutdown may take beyond its timeout.
+"""
 # Two special values for the argument of `ServerAssembly._hand_back`.
 _NO_SERVICES: Final = ()
 """No other node is known to have any service, so only the calls that would not finish in time are refused."""
@@ -623,6 +628,10 @@ class ServerAssembly:
             self._hand_back(elsewhere=_TIME_IS_UP)
             await trio.sleep(min(_REFUSAL_TIME, self.config.drain_timeout))
         self._drain_seconds = trio.current_time() - began_at
+        # This wait is not part of `_drain_seconds`, so that a slow caller cannot take the service objects' time.
+        seconds_left = max(self.config.drain_timeout - self._drain_seconds, _REFUSAL_TIME)
+        with trio.move_on_after(min(seconds_left, _MAX_UPLOAD_TIME)):
+            await self.endpoint.refuse_uploads(max_silence=self.config.leave_timeout)
 
     async def goodbye(self) -> None:
         """Drain unless that has been done, and close all connections. A node also leaves its cluster."""

@@ -31,6 +31,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -83,6 +84,7 @@ from .byte_semaphore import ByteSemaphore
 from .call_stream import CallStream
 from .cancelled_calls import CancelledCalls
 from .connection_errors import error_of_end
+from .liveness import LivenessCheck
 from .long_bodies import IncompleteAnswers
 from .pending_call import PendingCall
 from .session import (
@@ -105,10 +107,10 @@ _MAX_UPLOADS = 2
 """How often a call uploads its shared parts, if the server keeps missing one, before it sends the whole request."""
 _OWN_KINDS = (StreamKind.CALL, StreamKind.STATE)  # The kinds of streams that belong to a single request.
 _ABOUT_SLOTS = (FrameKind.OFFER, FrameKind.CONFIRM)
-LIVENESS_CHECKS = 4
-"""How often a caller pings within ``silence_timeout``."""
-REFUSED_FOR = 0.3
-"""Seconds for which reports of a closed port must continue before they count. QUIC retransmits meanwhile."""
+_STUCK_SECONDS = 5.0
+"""If calls wait this long at the server's limit of calls in flight, and no call ends, a warning is logged."""
+
+log = logging.getLogger("rpcnet.rpc")
 
 
 class LargeCall(NamedTuple):
@@ -162,6 +164,7 @@ class ClientSession(Session):
         "_cancelled",
         "_cancelled_streams",
         "_flush_after",
+        "_has_warned",
         "_incomplete",
         "_lane",
         "_lane_limit",
@@ -175,6 +178,7 @@ class ClientSession(Session):
         "_request_bytes",
         "_sent_parts",
         "_skip_count",
+        "_stuck_since",
         "_to_skip",
         "is_draining",
         "is_open",
@@ -210,6 +214,9 @@ class ClientSession(Session):
         self._next_lanes: Iterator[int] = iter(())
         self._blocked: deque[trio.Event] = deque()
         """One event for each task that waits because the server's limit of calls in flight is reached."""
+        self._stuck_since: float | None = None
+        """When :meth:`warn_if_stuck` first found tasks in ``_blocked``; None again as soon as a call ends."""
+        self._has_warned = False
         self._request_bytes = ByteSemaphore(config.max_request_bytes)  # Keeps large requests within the server's limit.
         self._incomplete = IncompleteAnswers(config.max_request_bytes)
         self._sent_parts: SentParts | None = None  # The *parts* (long, repeated arguments) that the server has.
@@ -672,7 +679,25 @@ class ClientSession(Session):
     def _make_room(self) -> None:
         """Wake the first task in :meth:`_wait_for_room`, because a call has ended."""
         if self._blocked:
+            self._stuck_since = None
             self._blocked.popleft().set()
+
+    def warn_if_stuck(self, now: float) -> None:
+        """Warn once if calls wait at the server's limit while no call ends. The endpoint calls this periodically."""
+        if not self._blocked:
+            self._stuck_since = None
+        elif self._stuck_since is None:
+            self._stuck_since = now
+        elif now - self._stuck_since >= _STUCK_SECONDS and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "calls to %s are waiting, because the connection has %d calls in flight and none has ended for %.0f s. "
+                "If these are streams or long polls, raise max_calls_per_connection at the server",
+                self.peer_name,
+                self._max_calls,
+                now - self._stuck_since,
+                extra={"peer": self.peer_name},
+            )
 
     def _why_closed(self, *, never_ran: bool) -> RpcNetError:
         return error_of_end(self._closed, self.failure, self.peer_name or "the peer", never_ran=never_ran)
@@ -939,54 +964,3 @@ class ClientSession(Session):
     def shut(self) -> None:
         """Close the connection gracefully."""
         self.close(CLOSE_NORMAL, "closed by the client")
-
-
-class LivenessCheck:
-    """Detects that the server of one connection has stopped acknowledging packets.
-
-    Only a QUIC acknowledgement counts as an answer. Data does not: if a path is broken in one direction, results may
-    still arrive while nothing reaches the server.
-
-    The round-trip time or the session's ``progress`` changes with each acknowledgement, even that of a ping. So if the
-    pair ``(rtt, progress)`` is the same as before, the server has acknowledged nothing in between.
-    """
-
-    __slots__ = ("_last", "_refused", "_silent_ticks")
-
-    def __init__(self) -> None:
-        self._silent_ticks = 0
-        self._last: tuple[float, int] | None = None
-        """The pair at the last check; None if no call waited then."""
-        self._refused: tuple[float, tuple[float, int]] | None = None
-        """When the first of the current reports of a closed port arrived, and the pair at that time."""
-
-    def check(self, session: ClientSession) -> int:
-        """Ping the server if calls wait for it; return how many checks in a row found no acknowledgement."""
-        # `backlogs` holds the queues of calls that have not been sent, because they wait for the server's slots.
-        if not (session.calls_in_flight or any(slots.backlogs for slots in session.slots.values())):
-            self._silent_ticks = 0
-            self._last = None
-            return 0
-        state = session.link.statistics()
-        last = self._last
-        self._last = (state.rtt, session.progress)
-        is_answered = last is None or self._last != last or not state.bytes_in_flight
-        self._silent_ticks = 0 if is_answered else self._silent_ticks + 1
-        session.link.ping()
-        return self._silent_ticks
-
-    def is_refused(self, session: ClientSession, now: float) -> bool:
-        """Record an ICMP report that the server's port is closed. Return whether the reports are credible by now.
-
-        Such reports can be forged, and a server may be restarting. So the reports count only if they continue for
-        ``REFUSED_FOR`` seconds without any acknowledgement.
-        """
-        if not session.calls_in_flight:
-            self._refused = None
-            return False
-        state = (session.link.statistics().rtt, session.progress)
-        if self._refused is None or self._refused[1] != state:
-            self._refused = (now, state)
-            session.link.ping()
-            return False
-        return now - self._refused[0] >= REFUSED_FOR

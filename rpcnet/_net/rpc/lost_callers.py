@@ -43,7 +43,7 @@ from rpcnet._net.addresses import Address
 from rpcnet._net.ports import DatagramPort
 from rpcnet._net.pump import PortPump
 
-from .client_session import REFUSED_FOR
+from .liveness import REFUSED_FOR
 from .server_session import ServerSession
 from .session import CLOSE_PEER_FAILED
 
@@ -141,7 +141,8 @@ class LostCallers:
         """Return whether a caller has been silent for longer than it announced."""
         announced = None if session.peer_hello is None else session.peer_hello.max_silence
         if announced is None:
-            # Versions up to 0.9.0 announce nothing, and may wait any time for a new relay while their port is closed.
+            # A caller behind a relay announces nothing, because its port is closed for as long as it has no tunnel.
+            # Versions up to 0.9.0 never announce anything.
             return False
         return now - self._silent_since(session) > announced + _MARGIN
 

@@ -448,6 +448,15 @@ class ServerSession(Session):
         if self.peer_hello is not None and not self.is_closed:
             self.write(self._control, encode_frame(FrameKind.GOAWAY, 0))
 
+    def refuse_uploads(self, error: StatusError) -> None:
+        """Refuse the large requests that have only partly arrived. Their rest is ignored, so they can never run."""
+        body = encode_error(error)
+        for stream_id, stream in list(self._streams.items()):
+            if stream.kind is StreamKind.CALL and stream.call_id is None:
+                # The call id is 0, because a client knows a call with a stream of its own by that stream.
+                self.write_last(stream_id, encode_frame(FrameKind.ERROR, 0, error.status, _NEVER_RAN, body))
+                self._stop_reading(stream_id)
+
     # --- slots
     #
     # A method with slots runs a limited number of calls concurrently. Further calls wait at the client:
@@ -962,6 +971,8 @@ class ServerSession(Session):
         call = self._own_streams.get(stream_id)
         if call is not None:
             call.cancel()
+        elif stream_id in self._abandoned_streams:
+            pass  # This side has ended its half already. A reset could lose the answer of `refuse_uploads`.
         # The stream has never had a complete frame, or it is a state exchange that has not been answered.
         elif stream is None or stream.call_id is None or stream_id in self._states:
             self.link.reset(stream_id, STREAM_CANCELLED)  # No answer will end this side's half, so end it now.
@@ -969,8 +980,7 @@ class ServerSession(Session):
 
     def on_stream_stopped(self, stream_id: int) -> None:
         """Cancel a call whose answer is no longer wanted."""
-        call = self._own_streams.get(stream_id)
-        if call is not None:
+        if (call := self._own_streams.get(stream_id)) is not None:
             call.cancel()
 
     def on_closed(self, reason: LinkClosed) -> None:

@@ -167,7 +167,7 @@ class Session(ABC):
         self._silent: dict[int, float] = {}
         """The streams that the peer has opened without sending a byte, and since when."""
         self._abandoned_streams: dict[int, None] = {}
-        """The peer's streams that :meth:`expire_streams` has cancelled, oldest first."""
+        """The peer's streams that :meth:`_stop_reading` has given up, oldest first."""
         self._output: dict[int, list[bytes]] = {}
         """What has been written since the last flush, by stream id."""
         self._queued = False
@@ -548,7 +548,7 @@ class Session(ABC):
             if end:  # This tells a waiting client that the handler of its cancelled call has ended.
                 self.on_stream_reset(stream_id, None)
             return None
-        if stream_id in self._abandoned_streams:  # `_abandon_stream` has already reported the end of this stream.
+        if stream_id in self._abandoned_streams:  # This side has stopped reading, and has ended its own half.
             return None
         if not data:
             self._note_silent(stream_id, end=end)
@@ -650,13 +650,17 @@ class Session(ABC):
             # A lane lasts as long as its connection, so it cannot be cancelled alone.
             self.fail(ProtocolError("LANE stream: a frame was begun and not completed"))
             return
-        self._forget_stream(stream_id)
         self.link.reset(stream_id, STREAM_CANCELLED)
+        self._stop_reading(stream_id)
+        self.on_stream_reset(stream_id, stream)
+
+    def _stop_reading(self, stream_id: int) -> None:
+        """Ask the peer to stop sending on a stream that it has opened, and ignore the data that still arrives."""
+        self._forget_stream(stream_id)
         self.link.stop(stream_id, STREAM_CANCELLED)
         self._abandoned_streams[stream_id] = None
         if len(self._abandoned_streams) > _MAX_CANCELLED:
             del self._abandoned_streams[next(iter(self._abandoned_streams))]
-        self.on_stream_reset(stream_id, stream)
 
     def is_stuck(self, stream: InboundStream) -> bool:
         """Return whether a stream owes its first frame, or the rest of a frame. The caller checks for how long."""

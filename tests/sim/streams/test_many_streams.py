@@ -133,6 +133,25 @@ def test_streams_above_the_limit_of_the_server_wait_at_the_caller() -> None:
     play(scenario, server=rpcnet.RpcConfig(max_calls_per_connection=200))
 
 
+def test_calls_that_are_stuck_at_the_limit_are_warned_about_once(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(pair: Pair) -> None:
+        async with trio.open_nursery() as nursery:
+            for _ in range(40):  # For 40 s, calls wait at the limit, but they keep ending.
+                nursery.start_soon(pair.stub.produce, 1, 4.0)
+        async with trio.open_nursery() as nursery:
+            for number in range(1, 5):
+                nursery.start_soon(pair.read, number)
+            await trio.sleep(20)  # The limit is reached, but no call waits.
+            assert "max_calls_per_connection" not in caplog.text
+            for _ in range(15):  # No single call waits for long.
+                with trio.move_on_after(2):
+                    await pair.stub.measure(b"")
+            assert caplog.text.count("raise max_calls_per_connection") == 1
+            pair.crowd.gate.set()
+
+    play(scenario, server=rpcnet.RpcConfig(max_calls_per_connection=4))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", [0.0, 0.05])
 def test_more_concurrent_large_results_than_allowed_streams_all_arrive(loss: float) -> None:
