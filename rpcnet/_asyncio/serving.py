@@ -28,6 +28,7 @@ from rpcnet._net.rpc.codec_threads import prepare_encoding
 from rpcnet._net.rpc.stream_values import CHUNK, SMALL_BYTES, Encode, send_values
 from rpcnet._services.direct import CLOSE_TIMEOUT, close_iterator
 from rpcnet._util.app_context import note_app_context
+from rpcnet._util.stream_readers import require_whole
 from rpcnet.files import FileBlocks
 
 from .guest import bridge_here
@@ -40,6 +41,7 @@ async def send_results(stream: CallStream, values: AsyncIterable[object], encode
     if isinstance(values, FileBlocks):
         await bridge.call(send_values, stream, values, encode)
         return
+    require_whole(values)
     iterator = aiter(values)
     left = CHUNK  # how many more small values may be sent without yielding to the loop
     clock = trio.lowlevel.current_clock().current_time

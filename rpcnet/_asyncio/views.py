@@ -30,6 +30,7 @@ import enum
 import functools
 import inspect
 import itertools
+import weakref
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from types import MethodType, NoneType
@@ -40,6 +41,7 @@ import trio
 
 from rpcnet._net.rpc.stream_values import CHUNK, ReceivedValues
 from rpcnet._util.context import COPY_ARGUMENTS, AnyStub, CallableFromAsyncio, current_bridge
+from rpcnet._util.stream_readers import HasReaders, readers_of
 from rpcnet._util.threads import in_asyncio_task
 from rpcnet.files import FileBlocks
 
@@ -51,8 +53,8 @@ _PLAIN_TYPES = (type, str, float, int, dict, NoneType)
 """The usual arguments of ``stub()``, which need no conversion."""
 
 
-class View(TrioReader):
-    """Wraps a Trio object for asyncio. The base class provides ``_read_in_trio``, which reads a value in a Trio task.
+class View(TrioReader, HasReaders):
+    """Wraps a Trio object for asyncio. ``TrioReader`` provides ``_read_in_trio``, which reads a value in a Trio task.
 
     Args:
         target: the object.
@@ -65,6 +67,7 @@ class View(TrioReader):
         self.__bridge = bridge
         self.__left = CHUNK
         """How many more values of a stream may be returned without yielding to the loop."""
+        self._readers = readers_of(target)
 
     def __repr__(self) -> str:
         return f"<asyncio view of {self.__target!r}>"
@@ -89,8 +92,19 @@ class View(TrioReader):
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Any:
+    def __anext__(self) -> Coroutine[Any, Any, Any]:
         """Return the next value of a stream. Yields to the loop at least every 64 values; cancelling loses none."""
+        # The reader is the task that asks. In Python 3.11, `wait_for(anext(values), 1)` runs each read in a new task.
+        return self.__read(self.__note_reader())
+
+    def __note_reader(self) -> weakref.ref[Any] | None:
+        """If the target is the results of a call, record the current task as a reader, and return that task."""
+        if self._readers is None or (task := asyncio.current_task(self.__bridge.loop)) is None:
+            return None
+        self._readers.note(task)
+        return weakref.ref(task)  # A task keeps its error, whose traceback would refer to a strong reference.
+
+    async def __read(self, asker: weakref.ref[Any] | None) -> Any:
         values = self.__target
         bridge = self.__bridge
         if isinstance(values, ReceivedValues):
@@ -101,14 +115,23 @@ class View(TrioReader):
                     self.__left -= 1
                     return value
             # There is no value, or it is time to let other tasks run.
-            bridge.check()  # Raise instead of waiting if the run of Trio has ended, or belongs to another loop.
-            await _wait_readable(values, bridge.loop)
+            if not values.is_cut_short:
+                bridge.check()  # Raise instead of waiting if the run of Trio has ended, or belongs to another loop.
+                self.__note_reader()  # The read may have a task of its own, which waits in the background.
+                await _wait_readable(values, bridge.loop)
             self.__left = CHUNK - 1  # the next statement returns the first value of the new chunk
             for value in values.arrived():
                 return value
-            if values.is_exhausted:
+            if values.is_exhausted or (values.is_cut_short and await self.__ends_in_background(asker)):
                 raise StopAsyncIteration
         return await self._read_in_trio(bridge, values.__anext__)  # an error, a bulky value, or another iterator
+
+    async def __ends_in_background(self, asker: weakref.ref[Any] | None) -> bool:
+        """Return whether a read finds a normal end although the block was left early; see ``stream_readers.py``."""
+        if self._readers is None or self._block is None or asker is None:
+            return False
+        await self._block.wait_for_exit()  # The task that leaves the block may cancel this reader right afterwards.
+        return self._readers.lets_end(asker()) or self._readers.lets_end(asyncio.current_task())
 
 
 class _SizedView(View):
@@ -232,7 +255,8 @@ def _is_live(kind: type) -> bool:
 
     That is so for the classes of rpcnet and Trio, except errors, enums, and attrs classes without async methods.
     """
-    is_ours = kind.__module__.partition(".")[0] in ("rpcnet", "trio")
+    module = kind.__module__ or ""  # It is None for a class of protobuf messages that was created at run time.
+    is_ours = module.partition(".")[0] in ("rpcnet", "trio")
     if not is_ours or issubclass(kind, (BaseException, enum.Enum, View)):
         return False
     return not attrs.has(kind) or any(inspect.iscoroutinefunction(member) for member in vars(kind).values())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import logging
 from collections.abc import AsyncIterator
 
 import pytest
@@ -14,6 +15,7 @@ import trio.testing
 import rpcnet
 import rpcnet.ext.asyncio
 from _asyncio_loops import run_in
+from rpcnet._util import stream_readers
 from rpcnet.testing import run
 
 
@@ -21,10 +23,15 @@ from rpcnet.testing import run
 class Store:
     def __init__(self, nursery=None):
         self.nursery, self.endings, self.has_ended = nursery, [], trio.Event()
+        self.has_item = trio.Event()
 
     async def _read(self, items):
         try:
-            self.endings.append([item async for item in items])
+            received = []
+            async for item in items:
+                received.append(item)
+                self.has_item.set()
+            self.endings.append(received)
         except rpcnet.RpcNetError as error:
             self.endings.append(type(error))
         finally:
@@ -146,38 +153,6 @@ def test_in_asyncio_a_read_after_the_block_fails_unless_the_stream_was_read_to_i
     run_in("asyncio", main)
 
 
-async def test_a_task_that_still_reads_when_the_block_is_left_gets_an_error():
-    async def read_on(rows):
-        with pytest.raises(rpcnet.Aborted, match="inside its block"):
-            await read_all(rows)
-
-    async with (
-        rpcnet.Server([Rows()]) as server,
-        rpcnet.connect(server.address) as connection,
-        trio.open_nursery() as nursery,
-        connection.stub(Rows).export(ends=False) as rows,
-    ):
-        nursery.start_soon(read_on, rows)
-        await trio.testing.wait_all_tasks_blocked()
-
-
-@pytest.mark.medium
-def test_an_asyncio_task_that_still_reads_when_the_block_is_left_gets_an_error():
-    async def main():
-        async with (
-            rpcnet.ext.asyncio.Server([Rows()]) as server,
-            rpcnet.ext.asyncio.connect(server.address) as connection,
-        ):
-            async with connection.stub(Rows).export(ends=False) as rows:
-                assert [await anext(rows), await anext(rows)] == [1, 2]
-                reading = asyncio.create_task(read_all(rows))
-                await asyncio.sleep(0)
-            with pytest.raises(rpcnet.Aborted, match="inside its block"):
-                await reading
-
-    run_in("asyncio", main)
-
-
 async def check_endless_calls(connect, address, check):
     """Pass both shapes with results to a check, alone and inside the layers of a timeout and of middleware."""
     for middleware, timeout in [([], None), ([only_proceed], 3600)]:
@@ -222,6 +197,147 @@ def test_an_asyncio_reader_that_is_cancelled_after_the_block_gets_no_error():
             await check_endless_calls(rpcnet.ext.asyncio.connect, server.address, check)
 
     run_in("asyncio", main)
+
+
+async def test_leaving_the_block_ends_a_background_reader_normally():
+    async def check(call):
+        for is_waiting in (True, False):
+            seen, has_read, is_left = [], trio.Event(), trio.Event()
+            async with trio.open_nursery() as nursery:
+                async with call() as rows:
+                    assert await anext(rows) == 1
+                    nursery.start_soon(show, rows, seen, has_read, None if is_waiting else is_left)
+                    await has_read.wait()
+                    await trio.testing.wait_all_tasks_blocked()
+                is_left.set()
+                with pytest.raises(rpcnet.Aborted):  # The block's own task has read too, but is not in the background.
+                    await anext(rows)
+            assert seen == [2, "end"]
+
+    async with rpcnet.Server([Rows()]) as server:
+        await check_endless_calls(rpcnet.connect, server.address, check)
+
+
+async def show(rows, seen, has_read, busy_until, read=anext):
+    """Read in the background. After each value, stay busy until an event, if there is one."""
+    while (row := await read(rows, None)) is not None:
+        seen.append(row)
+        has_read.set()
+        if busy_until is not None:
+            await busy_until.wait()
+    seen.append("end")
+
+
+def read_with_wait_for(rows, default):
+    return asyncio.wait_for(anext(rows, default), 3600)  # In Python 3.11, this starts a task for each read.
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("read", [anext, read_with_wait_for])
+def test_leaving_the_block_ends_a_background_reader_of_asyncio_normally(read):
+    async def check(call):
+        for is_waiting in (True, False):
+            seen, has_read, is_left = [], asyncio.Event(), asyncio.Event()
+            async with call() as rows:
+                assert await read(rows, None) == 1
+                reading = asyncio.create_task(show(rows, seen, has_read, None if is_waiting else is_left, read))
+                await has_read.wait()
+            is_left.set()
+            with pytest.raises(rpcnet.Aborted):
+                await read(rows, None)
+            await reading
+            assert seen == [2, "end"]
+        async with call() as rows:
+            too_late = asyncio.create_task(read_all(rows))  # It only starts when the block is being left.
+        with pytest.raises(rpcnet.Aborted):
+            await too_late
+
+    async def main():
+        async with rpcnet.ext.asyncio.Server([Rows()]) as server:
+            await check_endless_calls(rpcnet.ext.asyncio.connect, server.address, check)
+
+    run_in("asyncio", main)
+
+
+@pytest.mark.medium
+def test_a_busy_background_reader_also_ends_normally_after_its_connection():
+    async def main():
+        seen, has_read, is_left = [], asyncio.Event(), asyncio.Event()
+        async with (
+            rpcnet.ext.asyncio.Server([Rows()]) as server,
+            rpcnet.ext.asyncio.connect(server.address) as connection,
+            connection.stub(Rows).export(ends=False) as rows,
+        ):
+            reading = asyncio.create_task(show(rows, seen, has_read, is_left))
+            await has_read.wait()
+        is_left.set()
+        await reading
+        assert seen == [1, "end"]
+
+    run_in("asyncio", main)
+
+
+async def test_a_background_reader_is_warned_about_once_for_each_method(caplog):
+    async def check(call):
+        async with trio.open_nursery() as nursery, call() as rows:
+            nursery.start_soon(read_all, rows)
+            await trio.testing.wait_all_tasks_blocked()
+
+    stream_readers._warn_once.cache_clear()
+    async with rpcnet.Server([Rows()]) as server:
+        await check_endless_calls(rpcnet.connect, server.address, check)
+    warnings = [record.args for record in caplog.records if record.levelno == logging.WARNING]
+    assert warnings == [("Rows.export",), ("Rows.echo",)]
+
+
+async def test_another_task_gets_an_error_if_it_reads_too_late_or_the_block_fails():
+    async def expect(error, rows):
+        with pytest.raises(error):
+            await read_all(rows)
+
+    async def check(call):
+        async with trio.open_nursery() as nursery:
+            async with call() as rows:
+                nursery.start_soon(expect, rpcnet.Aborted, rows)
+            with contextlib.suppress(KeyError):
+                async with call() as rows:
+                    nursery.start_soon(expect, rpcnet.CallCancelled, rows)
+                    await trio.testing.wait_all_tasks_blocked()
+                    raise KeyError
+
+    async with rpcnet.Server([Rows()]) as server:
+        await check_endless_calls(rpcnet.connect, server.address, check)
+
+
+@rpcnet.service
+class Files:
+    @rpcnet.rpc
+    async def download(self) -> AsyncIterator[bytes]:
+        yield bytes(2 << 20)  # Smaller blocks are collected before they are written.
+        await trio.sleep_forever()
+
+
+@pytest.mark.medium
+async def test_results_that_are_saved_or_passed_on_in_the_background_never_look_complete(tmp_path):
+    async def expect_aborted(function):
+        with pytest.raises(rpcnet.Aborted, match="inside its block"):
+            await function()
+
+    store, is_saving = Store(), trio.Event()
+    async with (
+        rpcnet.Server([store, Files()]) as server,
+        rpcnet.connect(server.address) as connection,
+        trio.open_nursery() as nursery,
+        connection.stub(Store).count() as numbers,
+        connection.stub(Files).download() as blocks,
+    ):
+        nursery.start_soon(expect_aborted, lambda: connection.stub(Store).replace(numbers))
+        save = functools.partial(rpcnet.save_file, tmp_path / "copy", blocks, progress=lambda _: is_saving.set())
+        nursery.start_soon(expect_aborted, save)
+        await is_saving.wait()
+        await store.has_item.wait()
+    assert [1] not in store.endings
+    assert not (tmp_path / "copy").exists()
 
 
 async def test_a_generator_can_be_closed_inside_the_block_of_a_stream():

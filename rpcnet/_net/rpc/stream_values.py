@@ -33,12 +33,15 @@ from threading import get_ident
 from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 
 import trio
+from trio.lowlevel import current_task
 
 from rpcnet._core.codec.bulky import BULKY_BYTES, Bulky, is_bulky
 from rpcnet._core.codec.private_copies import OuterCopy
 from rpcnet._services.around import Around
 from rpcnet._services.direct import close_iterator
 from rpcnet._services.thread_streams import CLOSE_TIMEOUT, is_in_memory, values_from_thread
+from rpcnet._util.blocks import StreamClosed
+from rpcnet._util.stream_readers import HasReaders, Readers, require_whole
 from rpcnet._util.threads import Portal, ThreadSource, check_thread
 from rpcnet._util.tracebacks import without_traceback
 from rpcnet.errors import RpcNetError
@@ -69,7 +72,7 @@ class Encode(Protocol):
         """Return the bytes; raise ``Bulky`` if that takes long and ``may_block`` is False."""
 
 
-class ReceivedValues(Generic[T]):
+class ReceivedValues(HasReaders, Generic[T]):
     """The values that arrive on a stream, as an async iterator.
 
     Each ``__anext__`` takes one of two paths::
@@ -88,19 +91,22 @@ class ReceivedValues(Generic[T]):
         stream: the stream.
         decode: turns bytes into a value.
         explain: turns the error that ended the stream into the one that is raised.
+        readers: records who reads the results of a call; None for requests.
     """
 
-    __slots__ = ("_bulky", "_decode", "_explain", "_failure", "_left", "_stream", "_thread")
+    __slots__ = ("_bulky", "_decode", "_explain", "_failure", "_left", "_readers", "_stream", "_thread")
 
     def __init__(
         self,
         stream: CallStream,
         decode: Callable[[bytes], T],
         explain: Callable[[Exception], Awaitable[Exception]] | None = None,
+        readers: Readers | None = None,
     ) -> None:
         self._stream = stream
         self._decode = decode
         self._explain = explain
+        self._readers = readers
         self._failure: Exception | None = None
         """An error that :meth:`chunk` has met, and raises in its next call."""
         self._bulky: bytes | None = None
@@ -119,6 +125,8 @@ class ReceivedValues(Generic[T]):
         """
         if get_ident() != self._thread:
             check_thread(self._thread)
+        if self._readers is not None:
+            self._readers.note(current_task())
         if self._left > 0:
             # The fast path. Only a long value can be bulky, and `_defer` returns True if it has parked such a value.
             body = self._stream.receive_nowait()
@@ -154,6 +162,11 @@ class ReceivedValues(Generic[T]):
         # `has_ended` is about the sender. `is_over` means that this end has stopped reading, so values may be lost.
         is_complete = stream.has_ended and stream.error is None and not stream.is_over
         return is_complete and self._bulky is None and not stream.unread_bytes
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether the call's block was left without an error before the last value, and nothing is left to read."""
+        return isinstance(self._stream.error, StreamClosed) and self._bulky is None
 
     def _next_light(self) -> bytes | None:
         """Take the next value from the stream. Return None if none has arrived, or if it is bulky and so is parked."""
@@ -227,6 +240,7 @@ async def send_values(stream: CallStream, values: AsyncIterable[T] | Iterable[T]
     Raises:
         ResourceExhausted: a value is above the other side's limit.
     """
+    require_whole(values)
     file = opened_file(values)
     if file is not None:
         await _send_all(stream, FileBlocks(blocks_of(file)), encode)

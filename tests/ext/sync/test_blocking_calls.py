@@ -417,14 +417,39 @@ def test_a_stream_that_was_read_to_its_end_stays_ended_after_its_block(stub):
 
 
 @pytest.mark.medium
-def test_a_thread_that_still_reads_when_the_block_is_left_gets_an_error(stub, shop):
+@pytest.mark.parametrize("is_waiting", [True, False])
+def test_leaving_the_block_ends_a_reading_thread_normally(stub, is_waiting):
+    def show(numbers):
+        for number in numbers:
+            if number == 2:
+                has_read.set()
+                assert is_waiting or is_left.wait(PATIENCE)
+        return "end"
+
+    has_read, is_left = threading.Event(), threading.Event()
     with ThreadPoolExecutor(1) as pool:
         with stub.count(3, "hang") as numbers:
-            total = pool.submit(sum, numbers)
-            assert shop.events.get(timeout=PATIENCE) == "hangs"
+            assert next(numbers) == 0
+            showing = pool.submit(show, numbers)
+            assert has_read.wait(PATIENCE)
+        is_left.set()
+        assert showing.result(PATIENCE) == "end"
         with pytest.raises(RuntimeError, match="inside their block"):
-            total.result(PATIENCE)
-    assert shop.events.get(timeout=PATIENCE) == "cancelled"
+            next(numbers)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("reason", ["the block fails", "the first read is too late", "the values are passed on"])
+def test_a_reading_thread_gets_an_error(stub, reason):
+    with ThreadPoolExecutor(1) as pool:
+        with suppress(KeyError), stub.count(3, "hang") as numbers:
+            if reason != "the first read is too late":
+                assert pool.submit(next, numbers).result(PATIENCE) == 0
+            if reason == "the block fails":
+                raise KeyError
+        reading = pool.submit(stub.add_up if reason == "the values are passed on" else sum, numbers)
+        with pytest.raises(RuntimeError, match="inside their block"):
+            reading.result(PATIENCE)
 
 
 def test_a_stream_explains_wrong_use(stub):
