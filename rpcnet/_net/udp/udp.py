@@ -16,7 +16,7 @@ The rules of this file:
 * A socket that is bound to all addresses answers from the address that the peer has written to
   (``local_addresses.py``).
 * Datagrams above ``SAFE_DATAGRAM_BYTES`` are sent only after *probes* of that size have arrived (path MTU discovery),
-  or over loopback, whose MTU the kernel reports.
+  or over loopback, whose MTU the kernel reports. Both engines fall back to the safe size if such datagrams get lost.
 """
 
 from __future__ import annotations

@@ -513,7 +513,7 @@ OVERRIDDEN = {
         "_idle_timeout",
     ),
     CryptoPair: ("decrypt_packet", "_update_key"),
-    QuicPacketRecovery: ("on_ack_received", "on_loss_detection_timeout"),
+    QuicPacketRecovery: ("on_ack_received", "on_loss_detection_timeout", "_on_packets_lost"),
     QuicStreamSender: (*("next_offset", "write", "get_frame", "on_data_delivery", "reset", "on_reset_delivery"),),
     QuicStreamReceiver: ("handle_frame", "handle_reset", "stop", "on_stop_sending_delivery", "_pull_data"),
     QuicStream: ("is_finished",),

@@ -19,6 +19,7 @@ from aioquic.tls import CipherSuite
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rpcnet._net.quic.python_engine.datagram_size import DatagramSize
 from rpcnet._net.quic.python_engine.fast_packets import PacketKeys, read_varint, write_varint
 from rpcnet._net.quic.python_engine.fast_recovery import (
     PacketRanges,
@@ -29,6 +30,7 @@ from rpcnet._net.quic.python_engine.fast_recovery import (
 )
 
 CID = b"01234567"
+FIXED_SIZE = DatagramSize(1200, resize=lambda _: None)  # The safe size never changes, so the tests can share it.
 VARINTS = st.one_of(st.integers(0, 70), st.integers(0, 1 << 15), st.integers(0, 1 << 31), st.integers(0, (1 << 62) - 1))
 SUITES = [
     CipherSuite.AES_128_GCM_SHA256,
@@ -205,6 +207,7 @@ class Twin:
             send_probe=lambda *_: None,
         )
         recovery.handshake_confirmed = True
+        recovery.datagram_size = FIXED_SIZE
         space = QuicPacketSpace(is_application_data=True)
         recovery.spaces = [space]
         return cls(recovery, space)

@@ -39,7 +39,7 @@ a reference for upgrades of aioquic, and is not needed to read the code below:
   ``fast_streams.py``.
 * **The queue of streams.** From 1.10 on, it is a dict, only the streams in it grant flow-control credit, and a probe
   timeout sends two probes in one flush; see ``FastConnection._write_application``.
-* **Path MTU discovery** exists from 1.10 on, and stays off: rpcnet sets the size of datagrams.
+* **Path MTU discovery** exists from 1.10 on, and stays off: rpcnet sets the size of datagrams (``datagram_size.py``).
 * **Key exchange** could be X25519MLKEM768 from 1.9 on. rpcnet keeps X25519, which every released version supports.
 """
 

@@ -51,6 +51,7 @@ from .fast_streams import GRANTS_BY_DELIVERY, Stream
 _HEADER_BYTES = 3  # The first byte and the packet number, without the connection id.
 _LEAST_ROOM = 48
 """Bytes that must be free in a packet for another frame; the longest frame header is 19."""
+_PADDING = b"\x00"
 _PING = b"\x01"
 # The type of a STREAM frame that has a length, and its flags (RFC 9000, 19.8).
 _STREAM = 0x0A
@@ -301,7 +302,28 @@ class FastConnection(ReceivingConnection):
             pacer.update_after_send(now)
             path.bytes_sent += len(datagram)
             datagrams.append((datagram, path.addr))
+        # A size probe only accompanies other packets, and is pointless while the peer is silent (`_pto_count`).
+        if now >= self.datagram_size.probe_at and datagrams and not self._loss._pto_count:
+            datagrams.append((self._size_probe(established, now), path.addr))
         return datagrams
+
+    def _size_probe(self, established: Established, now: float) -> bytes:
+        """Build and register a padded packet of the full size; see ``datagram_size.py``."""
+        peer_cid = self._peer_cid.cid
+        room = self.datagram_size.full_bytes - _HEADER_BYTES - len(peer_cid) - TAG_BYTES
+        number = self._packet_number
+        datagram = established.keys.seal(_PING.ljust(room, _PADDING), peer_cid, number, spin=self._spin_bit)
+        self._packet_number = number + 1
+        # The peer acknowledges the PING. But the packet is not recorded as ack-eliciting, so that its loss causes no
+        # probe timeout and does not count as congestion (RFC 9000, 14.4).
+        packet = SentPacket(number, now, len(datagram), [(self._on_size_probe_delivery, ())], is_ack_eliciting=False)
+        established.loss.register(packet, established.space, now)
+        self.datagram_size.on_probe_sent(now)
+        return datagram
+
+    def _on_size_probe_delivery(self, delivery: QuicDeliveryState) -> None:
+        if delivery is QuicDeliveryState.ACKED:
+            self.datagram_size.on_probe_acknowledged()
 
     def _next_packet(self, established: Established, now: float, *, is_ack_due: bool) -> bytes | None:
         """Build and register a packet; return None if there is nothing that may be sent."""

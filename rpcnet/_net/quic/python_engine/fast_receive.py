@@ -36,7 +36,7 @@ The rules of this file:
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import attrs
 from aioquic import tls
@@ -56,6 +56,7 @@ from aioquic.quic.stream import StreamFinishedError
 
 from rpcnet._net.quic.connection import HEADER_FORM, SHORT_HEADER
 
+from .datagram_size import DatagramSize
 from .fast_packets import PacketKeys, RenewableKeys, read_varint
 from .fast_recovery import PacketRanges, Recovery, read_acknowledgement
 from .fast_streams import GRANTS_BY_DELIVERY, Stream, StreamReceiver, StreamTable
@@ -120,7 +121,13 @@ class ReceivingConnection(QuicConnection):
         )
         self._ack_delay = _ACK_DELAY
         self._loss.__class__ = Recovery  # aioquic has created the object, so only its class can be exchanged.
+        self.datagram_size = DatagramSize(self._max_datagram_size, self._resize_datagrams)
+        cast(Recovery, self._loss).datagram_size = self.datagram_size
         self._renew_streams()
+
+    def _resize_datagrams(self, size: int) -> None:
+        self._max_datagram_size = size
+        self._loss._pacer._max_datagram_size = size  # The pacer counts packets, and assumes that each has this size.
 
     def _initialize(self, peer_cid: bytes) -> None:
         """Let aioquic set up its state for a handshake, and replace two of its objects with extended ones."""

@@ -15,7 +15,7 @@ The rules of this file:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from aioquic import tls
@@ -24,6 +24,7 @@ from aioquic.quic.packet_builder import QuicDeliveryState, QuicSentPacket
 from aioquic.quic.rangeset import RangeSet
 from aioquic.quic.recovery import QuicPacketRecovery, QuicPacketSpace
 
+from .datagram_size import DatagramSize
 from .fast_packets import read_varint, write_varint
 
 _ACK = b"\x02"
@@ -92,6 +93,15 @@ class PacketRanges(RangeSet):
 class Recovery(QuicPacketRecovery):
     """aioquic's recovery, with a shorter path for acknowledgements."""
 
+    datagram_size: DatagramSize
+    """Is told the sizes of lost and acknowledged packets. The connection sets this attribute."""
+
+    def _on_packets_lost(self, *, now: float, packets: Iterable[QuicSentPacket], **rest: Any) -> None:
+        """Handle packets that were overtaken, or that a probe timeout sends again."""
+        lost = tuple(packets)
+        self.datagram_size.on_lost([packet.sent_bytes for packet in lost if packet.in_flight], now)
+        super()._on_packets_lost(now=now, packets=lost, **rest)
+
     def on_loss_detection_timeout(self, *, now: float) -> None:
         """Handle a probe timeout, and double the next one within a limit."""
         super().on_loss_detection_timeout(now=now)
@@ -124,6 +134,8 @@ class Recovery(QuicPacketRecovery):
         acked = _named_by(ranges, sent)
         if not acked:
             return
+        if self.datagram_size.n_losses:
+            self.datagram_size.on_acknowledged(max(sent[number].sent_bytes for number in acked))
 
         # Remove the acknowledged packets, and tell congestion control and the senders of their frames.
         on_packet_acked = self._cc.on_packet_acked
