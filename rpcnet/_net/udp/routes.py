@@ -82,7 +82,8 @@ def _why(error: OSError, bound: str, ip: str) -> str:
         return f"this side is bound to {bound}, from where only this machine can be reached; bind it to {_bind(ip)}"
     source = "" if is_wildcard(bound) else f" from {bound}"
     if error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH):
-        return f"this machine has no route to {ip}{source}"
+        remedy = "if a node advertises that address, give the node a reachable one with --advertise"
+        return f"this machine has no route to {ip}{source}; {remedy}"
     return f"this machine cannot send to {ip}{source}: {error.strerror or error}"
 
 

@@ -13,6 +13,8 @@ from _machine import needs_ipv6
 from rpcnet._net.udp import routes
 from rpcnet._net.udp.routes import route_problem
 
+ADVERTISE = "if a node advertises that address, give the node a reachable one with --advertise"
+
 
 def test_loopback_reaches_only_loopback_of_the_same_family() -> None:
     assert route_problem("127.0.0.1", "127.0.0.1") == ""
@@ -26,8 +28,8 @@ def test_loopback_reaches_only_loopback_of_the_same_family() -> None:
     [
         ("127.0.0.1", "10.0.0.1", errno.EINVAL, "from where only this machine can be reached; bind it to 0.0.0.0:7946"),
         ("::1", "fd00::1", errno.EADDRNOTAVAIL, "from where only this machine can be reached; bind it to [::]:7946"),
-        ("0.0.0.0", "10.0.0.1", errno.ENETUNREACH, "this machine has no route to 10.0.0.1"),
-        ("10.0.0.9", "10.0.0.1", errno.EHOSTUNREACH, "this machine has no route to 10.0.0.1 from 10.0.0.9"),
+        ("0.0.0.0", "10.0.0.1", errno.ENETUNREACH, f"this machine has no route to 10.0.0.1; {ADVERTISE}"),
+        ("10.0.0.9", "10.0.0.1", errno.EHOSTUNREACH, f"has no route to 10.0.0.1 from 10.0.0.9; {ADVERTISE}"),
         ("10.0.0.9", "10.0.0.1", errno.EACCES, "cannot send to 10.0.0.1 from 10.0.0.9: Permission denied"),
         ("fd00::9", "fe80::1", errno.EINVAL, "needs the name of the interface: write [fe80::1%eth0]"),
     ],
