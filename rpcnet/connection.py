@@ -163,10 +163,11 @@ def connect(
 
     ``async with rpcnet.connect("host:7000") as connection: greeter = connection.stub(Greeter)``. The client has its own
     UDP port, on the loopback interface if the address is there. Entering is a checkpoint: it connects, within
-    ``config.connect_timeout`` seconds. If a host name has both IPv4 and IPv6 addresses, the first one that answers is
-    used. Leaving closes the connection without waiting.
+    ``config.connect_timeout`` seconds. If a host name has several addresses, the first one that answers is used.
+    Leaving closes the connection without waiting.
 
-    A DNS lookup has 15 seconds of its own. While DNS is slow or down, the client reconnects to the last known address.
+    A DNS lookup has 40 seconds of its own, unless ``config.connect_timeout`` is below its default. While DNS is slow or
+    down, the client reconnects to the last known address as a last resort.
     To wait for a server that starts later, or whose name does not resolve yet, raise ``config.connect_timeout``.
 
     An idle connection is closed after ``config.idle_timeout``. A connection with waiting calls is abandoned if the

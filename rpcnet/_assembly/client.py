@@ -18,8 +18,8 @@ There are two variations:
 ``follows_cluster`` says that the client may later dial other nodes than its seeds.
 
 ``is_required`` says that the client must reach a peer before the user's block begins, as with ``connect`` and
-``connect_cluster(join="required")``. Such a client waits longer for lookups, and raises if no peer answers. Any other
-client enters the block without a peer, and keeps trying in the background.
+``connect_cluster(join="required")``. Such a client may wait longer for lookups, and raises if no peer answers. Any
+other client enters the block without a peer, and keeps trying in the background.
 """
 
 from __future__ import annotations
@@ -59,6 +59,7 @@ from rpcnet._net.rpc.dialling import SPARE_INTERVAL
 from rpcnet._net.security.identity import Security, default_name
 from rpcnet._net.seeds.seed_sources import AddressSeed
 from rpcnet._net.seeds.seeds import Seed, SeedBook, check_seed
+from rpcnet._net.udp.host_names import includes_lookups
 from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.channels.subscriptions import SubscriptionHub
@@ -297,7 +298,7 @@ class ClientAssembly:
         waits_for_names = is_required and timeout > SPARE_INTERVAL
         has_warned = False
         while True:
-            addresses = await book.addresses(within=timeout, needs_one=is_required)
+            addresses = await book.addresses(within=timeout, needs_one=self._outwaits_lookups(is_required=is_required))
             routes, failures = await self._open(
                 addresses, environment, follows_cluster=follows_cluster, is_required=is_required
             )
@@ -320,7 +321,7 @@ class ClientAssembly:
             addresses: the addresses to connect to.
             environment: resolves names and opens ports.
             follows_cluster: whether the client will later dial other nodes than these, as ``connect_cluster`` does.
-            is_required: whether to wait for slow lookups if no address resolves within ``connect_timeout``.
+            is_required: whether the client must reach a peer now.
 
         Returns:
             The routes to the addresses, the preferred routes first; and the reason for each address without a route.
@@ -332,7 +333,8 @@ class ClientAssembly:
         security = self._choose_name()
         # The port may be bound to loopback only, unless the client may later have to reach nodes on other machines.
         may_be_local = not (follows_cluster and allows_other_machines(security))
-        resolved = await resolve_all(addresses, environment, within=self.config.connect_timeout, needs_one=is_required)
+        needs_one = self._outwaits_lookups(is_required=is_required)
+        resolved = await resolve_all(addresses, environment, within=self.config.connect_timeout, needs_one=needs_one)
         ips_by_address = resolved.ips
         # There is at most one port for each address family. The key says whether the family is IPv6.
         ports: dict[bool, DatagramPort] = {}
@@ -391,7 +393,8 @@ class ClientAssembly:
         with ExitStack() as on_failure:
             on_failure.callback(port.close)
             deadline = trio.current_time() + timeout
-            is_open = await port.open(lookup_timeout=math.inf if is_required else timeout)
+            lookup_timeout = math.inf if self._outwaits_lookups(is_required=is_required) else timeout
+            is_open = await port.open(lookup_timeout=lookup_timeout)
             if is_required and not is_open:
                 is_open = await port.wait_for_relay(deadline)
             # `port.failures` is empty if any of the relays has worked.
@@ -407,6 +410,10 @@ class ClientAssembly:
         port.on_reconnect = endpoint.on_new_path
         self._keep_tunnel = port.run
         return [endpoint], [Route(endpoint, address) for address in port.members], failures
+
+    def _outwaits_lookups(self, *, is_required: bool) -> bool:
+        """Return whether to wait for slow lookups if no address resolves within ``connect_timeout``."""
+        return is_required and not includes_lookups(self.config.connect_timeout)
 
     def _choose_name(self) -> Security:
         """Choose the client's name, and return the security settings that permit it."""
@@ -425,9 +432,9 @@ class ClientAssembly:
             hello_of(self.config), node_id=self._node_id, boot_id=self._boot_id, knows_notes=follows_cluster
         )
         if self._relay is not None:
-            # While the client replaces a broken tunnel, its servers hear nothing, and find its former port closed. So
-            # it asks them to tolerate a longer silence.
-            hello = attrs.evolve(hello, max_silence=self.config.silence_timeout)
+            # Until the client has replaced a broken tunnel, its servers find its former port closed, as if it had died.
+            # That can take any time if the client blocks its event loop, so it promises no limit for its silence.
+            hello = attrs.evolve(hello, max_silence=None)
         return Endpoint(
             port,
             environment=environment,

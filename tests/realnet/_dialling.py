@@ -108,6 +108,26 @@ async def dns_outage() -> None:
             await call_when_idle("silent")
 
 
+async def dead_first_address() -> None:
+    HOSTS.write_text(f"127.0.0.2 {NAME}\n127.0.0.3 {NAME}\n", encoding="utf-8")
+    server = Server()
+    try:
+        for ip in ("127.0.0.2", "127.0.0.3"):  # Whichever address the resolver puts first, it is dead in one round.
+            async with node(ip, ip), rpcnet.connect(NAMED) as connection:
+                say("connect", await connection.stub(Shop).who())
+    finally:
+        server.end()
+
+
+async def search_domains() -> None:
+    host, domain = NAME.split(".", 1)
+    resolver = f"search a.{domain} b.{domain} {domain}\nnameserver 127.0.0.53\nnameserver 127.0.0.1\n"
+    Path("resolv.conf").write_text(resolver, encoding="utf-8")  # noqa: ASYNC240
+    with silent_name_server("127.0.0.53"), name_server():
+        async with node("a", "127.0.0.2"), rpcnet.connect(f"{host}:{PORT}") as connection:
+            say("connect", await connection.stub(Shop).who())
+
+
 def translate(ip: str) -> None:
     """Send new flows for the service's address to a host. The kernel keeps the target of existing flows."""
     rules = f"*nat\n-A OUTPUT -p udp -d {SERVICE_IP} -j DNAT --to-destination {ip}\nCOMMIT\n"

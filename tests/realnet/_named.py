@@ -28,6 +28,7 @@ class Server:
             [
                 *("dnsmasq", "--keep-in-foreground", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--user="),
                 *("--listen-address=127.0.0.1", "--bind-interfaces", "--log-facility=-", "--pid-file="),
+                "--local=/cluster.test/",  # Other names in the domain do not exist, instead of being refused.
                 *(f"--addn-hosts={HOSTS.resolve()}", f"--srv-host=_rpcnet._udp.cluster.test,{NAME},{PORT}"),
             ],
             stderr=subprocess.PIPE,

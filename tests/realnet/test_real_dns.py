@@ -56,6 +56,14 @@ def test_an_idle_client_reconnects_while_its_name_server_is_closed_or_silent(tmp
     assert run_isolated(tmp_path, "_dialling.py", "dns_outage") == ["closed a", "silent a"]
 
 
+def test_a_client_tries_every_address_of_a_name(tmp_path: Path) -> None:
+    assert run_isolated(tmp_path, "_dialling.py", "dead_first_address") == ["connect 127.0.0.2", "connect 127.0.0.3"]
+
+
+def test_a_name_in_the_third_search_domain_resolves_while_the_first_name_server_is_dead(tmp_path: Path) -> None:
+    assert run_isolated(tmp_path, "_dialling.py", "search_domains") == ["connect a"]
+
+
 @pytest.mark.skipif(shutil.which("iptables-restore") is None, reason="no address translation: needs iptables")
 def test_clients_reach_a_replaced_server_behind_address_translation(tmp_path: Path) -> None:
     assert sorted(run_isolated(tmp_path, "_dialling.py", "replaced_server")) == ["cluster new", "connect new"]

@@ -36,8 +36,10 @@ The rules for dials that fail:
 * After a failed dial, the address has a *pause* (backoff) in which it is not dialled; see
   ``_core/balancing/redialling.py``. Calls to the address wait meanwhile, for ``connect_timeout`` seconds in all.
 * After each failed dial to a host name, the next dial tries the next of its IP addresses.
-* A dial that gets no answer at all starts additional, *spare* handshakes; see "spare handshakes" below. A client may
-  also move to a new port number; see ``_is_port_stale``.
+* A dial that gets no answer at all starts additional, *spare* handshakes; see "spare handshakes" below. The spares that
+  try the other addresses of a host name are called *rivals*; see ``address_races.py``. A client may also move to a new
+  port number; see ``_is_port_stale``.
+* If DNS fails, a dial finally uses the last known address. Its connection gets no new calls once DNS names another.
 """
 
 from __future__ import annotations
@@ -61,12 +63,13 @@ from rpcnet._net.addresses import Address, is_literal, parse_address
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.connection import IDLE_MESSAGE
 from rpcnet._net.quic.endpoint import CLOSE_HANDSHAKE_TIMEOUT, CloseKind, LinkClosed, QuicEndpoint
-from rpcnet._net.udp.host_names import LOOKUP_TIMEOUT, HostNames, unresolved
+from rpcnet._net.udp.host_names import BRIEF, LOOKUP_TIMEOUT, HostNames, Patience, includes_lookups, unresolved
 from rpcnet._net.udp.routes import NoRouteError
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ResourceExhausted, RpcNetError, Unauthenticated, Unavailable, VersionMismatch
 
+from .address_races import AddressRaces
 from .client_session import ClientSession
 from .connection_errors import error_of_end, unanswered
 from .early import EarlyClientSession
@@ -156,8 +159,10 @@ class DialledSession(EarlyClientSession):
         "first",
         "has_failed",
         "is_abandoned",
+        "is_rival",
         "is_to_member",
         "key",
+        "name_check",
         "spares",
     )
 
@@ -191,6 +196,10 @@ class DialledSession(EarlyClientSession):
         """If this is a spare handshake that has not opened yet, the first handshake of its dial; otherwise None."""
         self.spares: trio.CancelScope | None = None
         """The cancel scope of the task that starts the spare handshakes of this dial."""
+        self.is_rival = False
+        """Whether this is a spare handshake that races the first handshake, to another address of the host name."""
+        self.name_check: trio.CancelScope | None = None
+        """The cancel scope of the task that waits for DNS to confirm the address, if that was the last resort."""
         self.is_to_member = False
         """Whether the address and the name come from the cluster's list of members, and not from the user."""
 
@@ -333,6 +342,7 @@ class Dialler:
         self._sessions: dict[ClientSession, None] = {}
         """All sessions that have not ended, including spares and sessions that get no new calls."""
         self._nursery: trio.Nursery | None = None
+        self._races = AddressRaces(config.connect_timeout, self._start_rival)
         self._redialled: dict[DialKey, None] = {}
         """The keys for which a :meth:`_redial` task runs."""
         self._routed_until: BoundedDict[str, float] = BoundedDict(_MAX_ROUTES)
@@ -350,7 +360,7 @@ class Dialler:
             self._nursery = nursery
             task_status.started()
             try:
-                await trio.sleep_forever()
+                await self._races.run()
             finally:
                 self._nursery = None
 
@@ -492,8 +502,8 @@ class Dialler:
             raise Unavailable(f"the {self._owner} has stopped", never_ran=True)
         timeout = self._config.connect_timeout
         next_pause = pause  # It differs from the caller's `pause` only after a refusal by a busy server; see below.
-        # The outer scope limits the total time. The inner scope, `limit`, is `connect_timeout` without DNS lookups:
-        # `_resolve_for_dial` stops its clock, because a resolver with one dead name server needs about as long alone.
+        # The outer scope limits the total time. The inner scope, `limit`, is `connect_timeout`. `_resolve_for_dial`
+        # stops its clock during a DNS lookup, unless the timeout `includes_lookups`.
         with trio.move_on_after(timeout + LOOKUP_TIMEOUT), trio.move_on_after(timeout) as limit:
             while True:
                 try:
@@ -527,6 +537,9 @@ class Dialler:
         if isinstance(error, Unauthenticated):
             return Unauthenticated(error.message, never_ran=True)
         kind = ResourceExhausted if isinstance(error, ResourceExhausted) else Unavailable
+        host, _ = parse_address(key[0])
+        if error is None and self._names.awaits_first_answer(host):
+            return Unavailable(_no_connection(key, self._config, unresolved(host)), never_ran=True)
         why = error or (STARTING if self.is_starting(key) else _no_answer(self._pump))
         return kind(_no_connection(key, self._config, why), never_ran=True)
 
@@ -535,7 +548,7 @@ class Dialler:
         session = self._current.get(key)
         if session is None:
             # While this method returns True, `_clients/silence.py` assumes that the server owes an answer. If later
-            # lookups counted too, each new dial would look like a silent server. They are brief, so they are left out.
+            # lookups counted too, each new dial would look like a silent server. For a member, they are brief.
             return self._names.awaits_first_answer(parse_address(key[0])[0])
         return not (session.was_open or session.is_closed)
 
@@ -606,9 +619,12 @@ class Dialler:
         dialled.may_assume = existing is None and key not in self.redialling.unreachable
         self._start_handshake(dialled, resolved)
 
+        host, _ = parse_address(key[0])
+        self._races.begin(dialled, self._names.other_addresses(host, resolved[0]))
+
         # Spares are useful if the dial may take long, or if a pending DNS lookup may yet bring a new address.
         is_long = self._config.connect_timeout > SPARE_INTERVAL
-        may_have_moved = self._names.is_looking_up(parse_address(key[0])[0])
+        may_have_moved = self._names.is_looking_up(host)
         if (is_long or may_have_moved) and self._nursery is not None:
             dialled.spares = trio.CancelScope(deadline=dialled.dialled_at + self._config.connect_timeout)
             # An empty context, so that the task does not inherit the context variables of this caller.
@@ -626,8 +642,11 @@ class Dialler:
             on_end=self._ended,
         )
         dialled.load_estimator = self.load_estimator
-        dialled.is_to_member = self._knows_members and bool(key[1])  # A key without a name is not from membership.
+        dialled.is_to_member = self._is_member(key)
         return dialled
+
+    def _is_member(self, key: DialKey) -> bool:
+        return self._knows_members and bool(key[1])  # A key without a name is not from membership.
 
     def _start_handshake(self, dialled: DialledSession, resolved: Address) -> None:
         """Send the first packet of a session's handshake, from a new port if the current port seems stale."""
@@ -636,6 +655,7 @@ class Dialler:
             self._pump.rebind()
         self._n_handshakes += 1
         self._sessions[dialled] = None
+        self._check_name_if_in_doubt(dialled, resolved[0])
         early = dialled if dialled.may_assume else None
         expected = dialled.key[1] or None
         now = trio.current_time()
@@ -670,8 +690,8 @@ class Dialler:
         for session in self._sessions:
             if not isinstance(session, DialledSession) or session.is_answered or session.is_to_starting_server:
                 return False
-            is_spare = session.first is not None
-            if not is_spare and session.dialled_at > hopeless_if_dialled_by:
+            is_repetition = session.first is not None and not session.is_rival
+            if not is_repetition and session.dialled_at > hopeless_if_dialled_by:
                 return False  # The answer may still be on its way over a slow network.
         return True
 
@@ -683,6 +703,7 @@ class Dialler:
 
     def _opened(self, dialled: DialledSession) -> None:
         """End the other handshakes of a dial, because this handshake has opened its connection."""
+        self._races.end(dialled)
         if dialled.spares is not None:
             dialled.spares.cancel()
         if dialled.first is not None:  # `dialled` is a spare.
@@ -698,11 +719,16 @@ class Dialler:
             self._n_handshakes = 0  # The port number works, so it is not stale.
         if dialled.spares is not None:
             dialled.spares.cancel()
+        if dialled.name_check is not None:
+            dialled.name_check.cancel()
+        self._races.end(dialled)
         key = dialled.key
         if self._current.get(key) is dialled:
             del self._current[key]
         if dialled.was_open or dialled.has_failed:
             return
+        if dialled.is_rival:
+            return  # Another server's refusal says nothing about the first server, which may just be slow.
         first = dialled.first
         if first is not None:  # `dialled` is a spare.
             if first.link.closing is not None or first.is_closed or first.is_answered:
@@ -740,19 +766,35 @@ class Dialler:
                     address = (await self._names.wait_moved(host, address[0]), port)
                 if interval.cancelled_caught:
                     with suppress(OSError):  # Without a new address, the previous address is tried again.
-                        address = await self._resolve(key, turn)
+                        address = await self._resolve(key, turn, BRIEF)
                 # The steps above may have ended without noticing that the dial is over, and no spare may start then.
                 await trio.lowlevel.checkpoint_if_cancelled()
                 if first.is_answered or (spare is not None and spare.is_answered):
                     continue  # Another handshake would only compete for a slow link.
                 if spare is not None:
                     spare.abandon("nobody answered")
-                spare = self._new_session(key)
-                spare.first = first
-                spare.may_assume = False
+                spare = self._new_spare(first)
                 self._start_handshake(spare, address)
         if spare is not None and not spare.was_open:
             spare.abandon("the dial has ended")
+
+    def _new_spare(self, first: DialledSession) -> DialledSession:
+        spare = self._new_session(first.key)
+        spare.first = first
+        spare.may_assume = False
+        return spare
+
+    def _start_rival(self, first: DialledSession, ip: str) -> DialledSession | None:
+        """Start a spare handshake with another address of a host name; return None if there is no route to it."""
+        try:
+            self._names.check_route(ip)
+        except NoRouteError:
+            return None
+        _, port = parse_address(first.key[0])
+        rival = self._new_spare(first)
+        rival.is_rival = True
+        self._start_handshake(rival, (ip, port))
+        return rival
 
     def _replace_first(self, first: DialledSession, spare: DialledSession) -> None:
         """Move the callers of a dial to its spare handshake, which has opened."""
@@ -773,9 +815,12 @@ class Dialler:
         """Return the IP address and port for the next dial; otherwise record a failed dial and raise Unavailable."""
         host, _ = parse_address(key[0])
         failures = self.redialling.failures(key)
+        timeout = self._config.connect_timeout
+        # A member has to prove its unique name, so no other server at its former address can get its calls.
+        patience = Patience.of(timeout, fears_former_server=not self._is_member(key))
         try:
-            with nullcontext() if is_literal(host) else _stopped(limit):
-                return await self._resolve(key, failures)
+            with nullcontext() if is_literal(host) or includes_lookups(timeout) else _stopped(limit):
+                return await self._resolve(key, failures, patience)
         except OSError as error:
             problem = str(error) if isinstance(error, NoRouteError) else unresolved(host, error)
             unknown = Unavailable(problem, never_ran=True)
@@ -786,15 +831,32 @@ class Dialler:
                 self.redialling.failed(key, unknown, trio.current_time())
             raise unknown from error
 
-    async def _resolve(self, key: DialKey, turn: int) -> Address:
+    async def _resolve(self, key: DialKey, turn: int, patience: Patience) -> Address:
         """Return the address for a handshake after ``turn`` failed handshakes, or raise ``OSError``."""
         host, port = parse_address(key[0])
         if trio.current_time() < self._routed_until.get(host, 0.0):  # `host` is an IP address that was just checked.
             return host, port
-        ip = await self._names.resolve(host, turn)
+        ip = await self._names.resolve(host, turn, patience)
         self._names.check_route(ip)
         self._routed_until[ip] = trio.current_time() + _ROUTE_SECONDS
         return ip, port
+
+    def _check_name_if_in_doubt(self, dialled: DialledSession, ip: str) -> None:
+        """Keep asking DNS in the background if a handshake goes to an address that was the last resort."""
+        host, _ = parse_address(dialled.key[0])
+        if self._names.is_in_doubt(host) and not dialled.is_to_member and self._nursery is not None:
+            scope = trio.CancelScope()
+            dialled.name_check = scope
+            contextvars.Context().run(self._nursery.start_soon, self._leave_if_moved, dialled, scope, ip)
+
+    @enable_ki_protection
+    async def _leave_if_moved(self, dialled: DialledSession, scope: trio.CancelScope, ip: str) -> None:
+        """Stop using a connection for new calls if DNS no longer lists its address; a busy one would never end."""
+        host, _ = parse_address(dialled.key[0])
+        with scope, suppress(RpcNetError):
+            if await self._names.has_moved(host, ip):
+                await dialled.wait_open()  # Until then, a spare handshake tries the new address.
+                self._supersede(dialled.key, dialled)
 
     # --- giving up
 

@@ -12,9 +12,12 @@ The rules of this file:
 * A datagram to an unresolved name is lost, as on any network, but starts a lookup.
 * For datagrams, a name is looked up again after a while. The old address stays in use until there is an answer, and
   also if the lookup fails.
-* Each connection looks its name up again. If DNS is slow or fails temporarily, the connection uses the last known
-  addresses, as resolvers do (RFC 8767). If DNS says that the name does not exist, the connection fails.
-* A port can send only to its own address family, so it uses only a name's addresses of that family.
+* Each connection looks its name up again. If DNS is slow or fails temporarily, the connection can use the last known
+  addresses, as resolvers do (RFC 8767). They are the last resort, because the name may have moved while its former
+  server still runs. If DNS says that the name does not exist, the connection fails.
+* A lookup of a known name repeats a query that has failed temporarily.
+* A port can send only to its own address family, so it uses only a name's addresses of that family. If a
+  name had such addresses, an answer without any is a temporary failure: only one of two queries may have succeeded.
 """
 
 from __future__ import annotations
@@ -35,10 +38,20 @@ from rpcnet._util.bounded_dict import BoundedDict
 
 from .routes import NoRouteError
 
-LOOKUP_TIMEOUT = 15.0
-"""Seconds for one lookup. By default, glibc waits 5 seconds for each dead name server, and knows up to three."""
+LOOKUP_TIMEOUT = 40.0
+"""Seconds for one lookup. By default, glibc waits 5 seconds for each dead name server, in each search domain."""
+_DEFAULT_CONNECT_TIMEOUT = 5.0
 _LATE_AFTER = 1.0
-"""Seconds after the start of a lookup from which connections use the last known addresses."""
+"""Seconds for which even a connection in a hurry waits for the first result of a lookup."""
+_DEAD_SERVER_SECONDS = 6.0
+"""Seconds within which a lookup gets past one dead name server."""
+_HANDSHAKE_SECONDS = 1.0
+"""Seconds that a caller must have left after waiting for a lookup, to connect and to make its call."""
+_RECENT_SECONDS = 1.0
+"""Seconds for which an answer is as good as a new one."""
+# The limits of the exponential backoff between the queries of one lookup, in seconds.
+_MIN_PAUSE = 0.25
+_MAX_PAUSE = 2.0
 _NO_SUCH_NAME = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))  # FreeBSD lacks the second
 _FRESH_SECONDS = 30.0
 """Seconds after which a name that datagrams are sent to is looked up again."""
@@ -59,21 +72,65 @@ async def look_up(host: str, environment: Environment) -> list[str]:
     raise TimeoutError(f"the DNS lookup got no answer within {LOOKUP_TIMEOUT:g} s")
 
 
+def includes_lookups(connect_timeout: float) -> bool:
+    """Return whether DNS lookups count towards a ``connect_timeout``.
+
+    A resolver with one dead name server would use up the default timeout, so lookups usually have their own time. But
+    a program that has chosen a shorter timeout wants to fail quickly.
+    """
+    return connect_timeout < _DEFAULT_CONNECT_TIMEOUT
+
+
 def unresolved(host: str, why: object = "the DNS lookup has no answer yet") -> str:
     """Return the message for a host name without an address."""
     return f"{host} does not resolve: {why}"
 
 
+@attrs.frozen
+class Patience:
+    """How long a connection waits for a lookup before it uses the last known addresses.
+
+    The seconds count from the start of the lookup, which all its callers share.
+    """
+
+    least: float = _LATE_AFTER
+    """The wait for the lookup's first result, even if the caller's deadline is near."""
+    most: float = 0.0
+    """The wait for an answer if the caller's deadline allows it."""
+
+    @classmethod
+    def of(cls, connect_timeout: float, *, fears_former_server: bool) -> Patience:
+        """Return the patience of a dial; ``fears_former_server`` if a server at an old address could accept calls."""
+        least = min(_LATE_AFTER, connect_timeout / 2)
+        return cls(least, max(connect_timeout, _DEAD_SERVER_SECONDS) if fears_former_server else 0.0)
+
+
+BRIEF = Patience()
+"""The patience of a connection to which an outdated address does no harm."""
+
+
+@attrs.define(eq=False)
+class _Answer:
+    """The result of the last successful lookup of a name."""
+
+    ips: Sequence[str]
+    received_at: float
+    is_in_doubt: bool = False
+    """Whether a connection has waited in vain for a newer answer."""
+
+
 @attrs.define(eq=False)
 class _Lookup:
-    """One lookup of a name."""
+    """One lookup of a name, which may consist of several queries."""
 
     begun_at: float
+    has_result: trio.Event = attrs.field(factory=trio.Event)
+    """Set when the first query has succeeded or failed."""
     is_over: trio.Event = attrs.field(factory=trio.Event)
     ips: Sequence[str] = ()
     """The answer; empty until there is one."""
     error: OSError = attrs.field(factory=lambda: OSError("the DNS lookup was cancelled"))
-    """Why the lookup has ended without an answer."""
+    """Why the last query has failed."""
 
 
 class Lookups:
@@ -81,8 +138,7 @@ class Lookups:
 
     def __init__(self, environment: Environment) -> None:
         self._environment = environment
-        self._known: BoundedDict[str, Sequence[str]] = BoundedDict(_MAX_NAMES)
-        """The addresses from the last successful lookup of each name."""
+        self._known: BoundedDict[str, _Answer] = BoundedDict(_MAX_NAMES)
         self._lookups: dict[str, _Lookup] = {}
         """The lookups in progress, by name."""
         self._nursery: trio.Nursery | None = None
@@ -101,27 +157,57 @@ class Lookups:
 
     def remember(self, host: str, found: Sequence[str]) -> None:
         """Record the IP addresses that a lookup has found."""
-        self._known.renew(host, found)
+        self._known.renew(host, _Answer(found, trio.current_time()))
 
-    async def addresses_of(self, host: str) -> Sequence[str]:
-        """Look a name up; return its last known addresses if DNS is slow or down.
+    async def addresses_of(self, host: str, patience: Patience = BRIEF) -> Sequence[str]:
+        """Look a name up; return its last known addresses if DNS is slow or down for longer than ``patience``.
 
         Raises:
             OSError: the name is unknown, or the resolver does not answer and no address is known.
         """
         known = self._known.get(host)
         lookup = await self._begin_lookup(host)
-        with trio.move_on_at(lookup.begun_at + _LATE_AFTER):
-            await lookup.is_over.wait()
         if known is None:  # There is nothing to fall back on, so wait for the lookup however long it takes.
             await lookup.is_over.wait()
+        elif known.is_in_doubt or trio.current_time() < known.received_at + _RECENT_SECONDS:
+            await _wait_patiently(lookup, Patience(patience.least))
+        else:
+            try:
+                await _wait_patiently(lookup, patience)
+            finally:
+                # A cancelled wait counts too. The deadline of `asyncio.timeout` is unknown here, and each call with
+                # such a timeout would otherwise spend all of it on DNS.
+                known.is_in_doubt = not lookup.ips and lookup.error.errno not in _NO_SUCH_NAME
         if lookup.ips:
             return lookup.ips
         # The lookup has failed, or is still running. Use the known addresses, unless DNS says that the name does not
-        # exist. While the lookup runs, `error` is a placeholder whose `errno` is None.
+        # exist. Until a query has failed, `error` is a placeholder whose `errno` is None.
         if known is None or lookup.error.errno in _NO_SUCH_NAME:
             raise copy.copy(lookup.error)  # Each waiting task needs its own traceback.
-        return known
+        return known.ips
+
+    def other_addresses(self, host: str, ip: str) -> Sequence[str]:
+        """Return the known addresses of a name except ``ip``, beginning with the address after it."""
+        known = self._known.get(host)
+        if known is None or ip not in known.ips:
+            return ()
+        position = known.ips.index(ip)
+        return [*known.ips[position + 1 :], *known.ips[:position]]
+
+    def is_in_doubt(self, host: str) -> bool:
+        """Return whether a connection has waited in vain for the lookup of a name, and DNS has not answered since."""
+        known = self._known.get(host)
+        return known is not None and known.is_in_doubt
+
+    async def has_moved(self, host: str, ip: str) -> bool:
+        """Look a name in doubt up until DNS answers, and return whether the answer lacks the address ``ip``."""
+        while self.is_in_doubt(host):
+            lookup = await self._begin_lookup(host)
+            await lookup.is_over.wait()
+            if not lookup.ips:  # Even "no such name" is no answer here, because glibc reports some outages in that way.
+                await trio.sleep(_MAX_PAUSE)
+        known = self._known.get(host)
+        return known is not None and ip not in known.ips
 
     def is_looking_up(self, host: str) -> bool:
         """Return whether a lookup of a name is in progress."""
@@ -160,14 +246,48 @@ class Lookups:
     @enable_ki_protection
     async def _run_lookup(self, host: str, lookup: _Lookup) -> None:
         """Perform a lookup, record its answer or its error, and wake the tasks that wait for it."""
+        pause = _MIN_PAUSE
         try:
-            self.remember(host, await look_up(host, self._environment))
-            lookup.ips = self._known[host]  # A subclass may have filtered the addresses.
-        except OSError as error:
-            lookup.error = error
+            while True:
+                try:
+                    self.remember(host, await self._query(host))
+                except OSError as error:
+                    lookup.error = error
+                else:
+                    lookup.ips = self._known[host].ips  # A subclass may have filtered the addresses.
+                    return
+                if not self._should_repeat(host, lookup):
+                    return
+                lookup.has_result.set()
+                await trio.sleep(pause)
+                pause = min(2 * pause, _MAX_PAUSE)
         finally:
             del self._lookups[host]
+            lookup.has_result.set()
             lookup.is_over.set()
+
+    async def _query(self, host: str) -> Sequence[str]:
+        """Ask the resolver once, or raise ``OSError``."""
+        return await look_up(host, self._environment)
+
+    def _should_repeat(self, host: str, lookup: _Lookup) -> bool:
+        """Return whether a lookup goes on after a failed query."""
+        if host not in self._known or self._nursery is None:
+            return False  # The callers would have to wait for all repetitions.
+        is_temporary = lookup.error.errno not in _NO_SUCH_NAME
+        return is_temporary and trio.current_time() < lookup.begun_at + LOOKUP_TIMEOUT
+
+
+async def _wait_patiently(lookup: _Lookup, patience: Patience) -> None:
+    """Wait until a lookup is over, or until it is time for the last known addresses."""
+    begun_at = lookup.begun_at
+    give_up_at = min(begun_at + patience.most, trio.current_effective_deadline() - _HANDSHAKE_SECONDS)
+    with trio.move_on_at(max(give_up_at, begun_at + patience.least)):
+        await lookup.has_result.wait()
+    if not lookup.is_over.is_set():
+        # Queries that keep failing mean an outage, which even a caller with a long timeout should not sit out.
+        with trio.move_on_at(min(give_up_at, begun_at + _DEAD_SERVER_SECONDS)):
+            await lookup.is_over.wait()
 
 
 class HostNames(Lookups):
@@ -205,14 +325,25 @@ class HostNames(Lookups):
 
     def _usable(self, found: Sequence[str]) -> list[str]:
         """Return the addresses of the port's family; all addresses if there is none, so that the error can name one."""
-        fitting = [ip for ip in found if (":" in ip) == self.is_ipv6] or found
+        fitting = self._of_own_family(found) or found
         return [self._on_this_link(ip) if is_link_local(ip) else ip for ip in fitting]
+
+    def _of_own_family(self, ips: Sequence[str]) -> list[str]:
+        return [ip for ip in ips if (":" in ip) == self.is_ipv6]
+
+    async def _query(self, host: str) -> Sequence[str]:
+        """Ask the resolver once; fail if the answer would replace usable addresses with unusable ones."""
+        found = await super()._query(host)
+        known = self._known.get(host)
+        if known is not None and self._of_own_family(known.ips) and not self._of_own_family(found):
+            raise OSError("the answer has no address of this port's family")
+        return found
 
     def remember(self, host: str, found: Sequence[str]) -> None:
         """Record the addresses of an answer that the port can use."""
         super().remember(host, self._usable(found))
 
-    async def resolve(self, host: str, turn: int = 0) -> str:
+    async def resolve(self, host: str, turn: int = 0, patience: Patience = BRIEF) -> str:
         """Return an IP address of a host. A checkpoint.
 
         If ``host`` is an IP address, it is returned itself, with this machine's interface if it is link-local.
@@ -220,6 +351,7 @@ class HostNames(Lookups):
         Args:
             host: a name or an IP address.
             turn: the number of earlier attempts. Each attempt gets the next address of the name.
+            patience: how long to wait for DNS if the name has known addresses.
 
         Raises:
             OSError: the name is unknown, or the resolver does not answer and no address is known.
@@ -227,7 +359,7 @@ class HostNames(Lookups):
         if is_literal(host):  # The environment makes no lookup then, but provides the checkpoint.
             ips: Sequence[str] = self._usable(await self._environment.resolve(host))
         else:
-            ips = await self.addresses_of(host)
+            ips = await self.addresses_of(host, patience)
         return ips[turn % len(ips)]
 
     def check_route(self, ip: str) -> None:
@@ -252,8 +384,8 @@ class HostNames(Lookups):
             self._stale_at[host] = now + _FRESH_SECONDS
             self._wanted[host] = None
             self._want.set()
-        ips = self._known.get(host)
-        return None if ips is None else (ips[0], port)
+        known = self._known.get(host)
+        return None if known is None else (known.ips[0], port)
 
     @enable_ki_protection
     async def run(self) -> None:
@@ -271,4 +403,4 @@ class HostNames(Lookups):
     async def _refresh(self, host: str, limiter: trio.CapacityLimiter) -> None:
         async with limiter:
             lookup = await self._begin_lookup(host)
-            await lookup.is_over.wait()
+            await lookup.has_result.wait()

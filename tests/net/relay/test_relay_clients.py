@@ -7,6 +7,7 @@ import os
 import random
 import socket
 import sys
+import threading
 
 import pytest
 import trio
@@ -126,6 +127,30 @@ async def test_a_stream_outlives_the_closed_port_of_its_tunnel_within_the_silenc
             forwarder.target = url
             for expected in range(1, 120):  # a window has 50
                 assert (await anext(numbers))[0] == expected
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports closed ports")
+async def test_a_client_that_blocks_its_event_loop_keeps_its_stream_when_its_tunnel_ends():
+    config = rpcnet.RpcConfig(connect_timeout=PATIENCE, silence_timeout=3)
+    is_blocked, may_continue = threading.Event(), threading.Event()
+
+    async def busy_client(url):
+        async with connect_cluster(url, config=config) as client, client.stub(Echo).count() as numbers:
+            assert (await anext(numbers))[0] == 0
+            is_blocked.set()
+            may_continue.wait(PATIENCE)
+            for expected in range(1, 120):  # a window has 50
+                assert (await anext(numbers))[0] == expected
+
+    async with node("a") as a, relay_of(a) as (_, url), forwarding(url) as forwarder, trio.open_nursery() as nursery:
+        nursery.start_soon(trio.to_thread.run_sync, trio.run, busy_client, forwarder.url)
+        try:
+            await eventually(is_blocked.is_set)
+            forwarder.cut()
+            await trio.sleep(config.silence_timeout + 3)  # A caller that had announced this silence would be dropped.
+        finally:
+            may_continue.set()
 
 
 @pytest.mark.slow

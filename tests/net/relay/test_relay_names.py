@@ -30,13 +30,13 @@ def by_name(url):
 
 
 @pytest.mark.slow
-async def test_the_lookup_of_a_relay_does_not_count_towards_the_connect_timeout(monkeypatch):
+async def test_the_lookup_of_a_relay_does_not_count_towards_the_default_connect_timeout(monkeypatch):
     async def answer():
-        await trio.sleep(3.1)
+        await trio.sleep(5.1)
         return ["127.0.0.1"]
 
     resolve_relay_with(monkeypatch, answer)
-    config = rpcnet.RpcConfig(connect_timeout=3)
+    config = rpcnet.RpcConfig()
     async with node("a") as a, relay_of(a) as (_, url), connect_cluster(by_name(url), config=config) as client:
         assert await client.stub(Echo).echo(b"x") == ("a", b"x")
 
@@ -108,10 +108,18 @@ async def test_a_client_that_joins_in_the_background_opens_before_a_silent_looku
             pass
 
 
+async def test_a_short_connect_timeout_includes_the_lookup_of_a_relay(monkeypatch, autojump_clock):
+    resolve_relay_with(monkeypatch, trio.sleep_forever)
+    config = rpcnet.RpcConfig(connect_timeout=1)
+    with trio.fail_after(1.1), pytest.raises(rpcnet.Unavailable, match=r"relay\.test does not resolve"):
+        async with rpcnet.connect("ws://relay.test:7000", security=SECURITY, config=config):
+            pass
+
+
 async def test_the_error_names_the_lookup_of_a_relay(monkeypatch, autojump_clock):
     resolve_relay_with(monkeypatch, trio.sleep_forever)
     with pytest.raises(
-        rpcnet.Unavailable, match=r"relay\.test does not resolve: the DNS lookup got no answer within 15"
+        rpcnet.Unavailable, match=r"relay\.test does not resolve: the DNS lookup got no answer within 40"
     ):
         async with rpcnet.connect("ws://relay.test:7000", security=SECURITY):
             pass

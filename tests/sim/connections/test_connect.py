@@ -158,8 +158,6 @@ def test_if_one_address_of_a_name_does_not_answer_the_next_one_is_tried() -> Non
         async with rpcnet.connect("two.example:7000", security=cluster.security, config=config) as connection:
             assert await connection.stub(Work).who() == "one"
             await one.stop()
-            with pytest.raises(rpcnet.Unavailable):
-                await connection.stub(Work).who()
             assert await connection.stub(Work).who() == "other"
 
     play(scenario)

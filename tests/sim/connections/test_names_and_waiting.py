@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 
 import attrs
 import pytest
@@ -23,6 +24,7 @@ ADDRESS, OTHER_ADDRESS, NAMED = f"{IP}:7000", f"{OTHER_IP}:7000", "shop.test:700
 DEAD_FIRST_SERVER = 5.2
 """Seconds that glibc needs if its first name server is down."""
 PATIENT = rpcnet.RpcConfig(connect_timeout=25)
+HASTY = rpcnet.RpcConfig(connect_timeout=1, idle_timeout=3)
 UNTIL_IDLE = 90.0
 SOON_IDLE = rpcnet.RpcConfig(idle_timeout=3)
 
@@ -191,14 +193,53 @@ def test_calls_do_not_wait_for_the_lookup_of_one_member_if_another_member_is_con
     play(scenario)
 
 
+def test_a_lookup_may_wait_for_a_dead_name_server_in_several_search_domains(dns: Dns) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        await serve(nursery, cluster, bind=ADDRESS)
+        dns.delay = 6 * DEAD_FIRST_SERVER
+        async with rpcnet.connect(NAMED, security=cluster.security) as connection:
+            assert await connection.stub(Work).who() == "server"
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("seed", [None, NAMED, f"dns://{NAMED}"])
+def test_a_short_connect_timeout_includes_the_first_lookup(dns: Dns, seed: str | None) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        dns.delay = math.inf
+        options = {"security": cluster.security, "config": HASTY}
+        client = rpcnet.connect(NAMED, **options) if seed is None else rpcnet.connect_cluster([seed], **options)
+        with pytest.raises((rpcnet.Unavailable, rpcnet.JoinError), match=r"shop\.test"):
+            async with client:
+                pass
+        assert trio.current_time() == pytest.approx(1)
+
+    play(scenario)
+
+
+@pytest.mark.medium
+def test_a_short_connect_timeout_includes_the_lookup_of_a_member(dns: Dns) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        (seed,) = await World(cluster).start(1)
+        options = {"security": cluster.security, "seeds": [seed.address], "services": [Work("named")]}
+        async with rpcnet.Node("named", bind=ADDRESS, advertise=NAMED, **options):
+            await trio.sleep(2)
+            dns.delay = math.inf
+            async with rpcnet.connect_cluster([seed.address], security=cluster.security, config=HASTY) as client:
+                with trio.fail_after(5), pytest.raises(rpcnet.Unavailable, match=r"shop\.test does not resolve"):
+                    await client.stub(Work, node="named").who()
+
+    play(scenario)
+
+
 def test_the_error_names_a_lookup_without_an_answer(dns: Dns) -> None:
     async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
         dns.delay = math.inf
         with pytest.raises(rpcnet.Unavailable) as failed:
             async with rpcnet.connect(NAMED, security=cluster.security):
                 pass
-        assert failed.value.message == "shop.test does not resolve: the DNS lookup got no answer within 15 s"
-        assert trio.current_time() == pytest.approx(15)
+        assert failed.value.message == "shop.test does not resolve: the DNS lookup got no answer within 40 s"
+        assert trio.current_time() == pytest.approx(40)
 
     play(scenario)
 
@@ -263,6 +304,133 @@ def test_a_late_answer_leads_a_waiting_call_to_the_moved_server(dns: Dns, delay:
             await trio.sleep(1)
             with trio.fail_after(delay + 0.1):
                 assert await getattr(connection.stub(Work), method)("key", 0.0) == "moved"
+
+    play(scenario)
+
+
+@asynccontextmanager
+async def idle_connection(
+    cluster: SimulatedCluster, nursery: trio.Nursery, config: rpcnet.RpcConfig = SOON_IDLE
+) -> AsyncIterator[rpcnet.Connection]:
+    """Yield a client of the server "former" whose connection has ended. The server "current" is at ``OTHER_IP``."""
+    await serve(nursery, cluster, bind=ADDRESS, name="former")
+    await serve(nursery, cluster, bind=OTHER_ADDRESS, name="current")
+    async with rpcnet.connect(NAMED, security=cluster.security, config=config) as connection:
+        await trio.sleep(10)
+        assert not connection.is_connected
+        yield connection
+
+
+async def repair_after(dns: Dns, seconds: float) -> None:
+    await trio.sleep(seconds)
+    dns.is_down = False
+
+
+@pytest.mark.parametrize(
+    ("delay", "outage", "connect_timeout"),
+    [(1.5, 0, 5), (DEAD_FIRST_SERVER, 0, 5), (0, 0.1, 5), (0, 3, 5), (1.5, 0, 3), (15, 0, 20)],
+)
+def test_a_slow_or_failed_lookup_sends_no_call_to_the_former_server(
+    dns: Dns, delay: float, outage: float, connect_timeout: float
+) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        config = attrs.evolve(SOON_IDLE, connect_timeout=connect_timeout)
+        async with idle_connection(cluster, nursery, config) as connection:
+            cluster.set_name("shop.test", [OTHER_IP])
+            dns.delay = delay
+            dns.is_down = True
+            nursery.start_soon(repair_after, dns, outage)
+            assert await connection.stub(Work).once("key", 0.0) == "current"
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("delay", [0.0, math.inf])
+@pytest.mark.parametrize(
+    ("connect_timeout", "timeout", "seconds"), [(5, 2, 1.1), (5, None, 6.1), (1, None, 0.6), (3, None, 2.1)]
+)
+def test_the_last_address_is_used_in_time_for_the_call(
+    dns: Dns, delay: float, connect_timeout: float, timeout: float | None, seconds: float
+) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        config = attrs.evolve(SOON_IDLE, connect_timeout=connect_timeout)
+        async with idle_connection(cluster, nursery, config) as connection:
+            dns.delay = delay
+            dns.is_down = True
+            begun = trio.current_time()
+            assert await connection.stub(Work, timeout=timeout).once("key", 0.0) == "former"
+            assert trio.current_time() - begun < seconds
+
+    play(scenario)
+
+
+def test_a_long_connect_timeout_is_not_spent_on_failing_lookups(dns: Dns) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        async with idle_connection(cluster, nursery, attrs.evolve(SOON_IDLE, connect_timeout=300)) as connection:
+            dns.is_down = True
+            begun = trio.current_time()
+            assert await connection.stub(Work).who() == "former"
+            assert trio.current_time() - begun < 6.1
+
+    play(scenario)
+
+
+def test_after_a_call_was_cancelled_while_dns_is_down_the_next_call_uses_the_last_address(dns: Dns) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        async with idle_connection(cluster, nursery) as connection:
+            dns.is_down = True
+            async with trio.open_nursery() as calls:  # The call cannot see this limit, as with `asyncio.timeout`.
+                calls.start_soon(connection.stub(Work).who)
+                await trio.sleep(2)
+                calls.cancel_scope.cancel()
+            await trio.sleep(100)
+            begun = trio.current_time()
+            assert await connection.stub(Work).who() == "former"
+            assert trio.current_time() - begun < 0.1
+
+    play(scenario)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("outage", [10, 50])
+@pytest.mark.parametrize(("ips", "expected"), [([OTHER_IP], "current"), ([OTHER_IP, IP], "former")])
+def test_a_busy_connection_to_the_last_address_is_left_if_dns_no_longer_lists_it(
+    dns: Dns, outage: float, ips: list[str], expected: str
+) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        async def long_call() -> None:
+            assert await connection.stub(Work).once("long", outage + 10) == "former"
+
+        async with idle_connection(cluster, nursery) as connection, trio.open_nursery() as calls:
+            cluster.set_name("shop.test", ips)
+            dns.is_down = True
+            calls.start_soon(long_call)
+            await repair_after(dns, outage)
+            assert dns.n_lookups < 10 + outage / 2
+            await trio.sleep(2.1)
+            assert await connection.stub(Work).who() == expected
+
+    play(scenario)
+
+
+def test_lookups_end_with_the_connection_to_the_last_address(dns: Dns) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        async with idle_connection(cluster, nursery) as connection:
+            dns.is_down = True
+            await connection.stub(Work).who()
+            await trio.sleep(60)
+            before = dns.n_lookups
+            await trio.sleep(60)
+            assert dns.n_lookups == before
+
+    play(scenario)
+
+
+def test_an_answer_with_only_the_other_family_does_not_replace_the_last_address() -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        async with idle_connection(cluster, nursery) as connection:
+            cluster.set_name("shop.test", ["fd00::9"])
+            assert await connection.stub(Work, timeout=2).who() == "former"
 
     play(scenario)
 
@@ -388,7 +556,7 @@ def test_a_long_dial_tries_the_next_address_of_a_name() -> None:
         await serve(nursery, cluster, bind=ADDRESS)
         cluster.set_name("shop.test", [OTHER_IP, IP])
         async with rpcnet.connect(NAMED, security=cluster.security, config=PATIENT):
-            assert trio.current_time() < 5.1
+            assert trio.current_time() < 1.1
 
     play(scenario)
 
