@@ -193,8 +193,17 @@ class MethodDefinition:
         return f"{self.service_name}.{self.name}"
 
 
+class _WithDerived:
+    """Gives a definition the attribute ``_derived``, in which ``_core/schemas/contracts.py`` keeps its ``Contract``.
+
+    The attribute is not a field of attrs, so it is not compared, copied or pickled with the definition.
+    """
+
+    __slots__ = ("_derived",)
+
+
 @attrs.frozen
-class ServiceDefinition:
+class ServiceDefinition(_WithDerived):
     """A service, as its class declares it."""
 
     name: str

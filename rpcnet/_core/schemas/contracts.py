@@ -5,8 +5,9 @@ if the hashes differ do they compare the descriptions themselves, with ``compati
 
 The rules of this file:
 
-* A contract is created once per class and cached as long as the class exists, so ``node.stub(Service)`` may be called
-  in a loop.
+* A contract is created once per definition, so ``node.stub(Service)`` may be called in a loop. The definition itself
+  keeps the contract, so both are freed with their class. A weak dictionary would never free them, because a contract
+  refers to its class.
 * Two hashes are equal if the wire formats are the same, and the values mean the same. The names of methods, services
   and classes are left out. The names of parameters and enum members are included although they are not sent, so that
   swapping two of them is noticed. Defaults are included too.
@@ -32,7 +33,6 @@ import re
 import types
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, ClassVar
-from weakref import WeakKeyDictionary
 
 import attrs
 
@@ -199,16 +199,18 @@ class Contract:
         return {name: schema_hash(description) for name, description in self.descriptions.items()}
 
 
-_contracts: WeakKeyDictionary[type, Contract] = WeakKeyDictionary()
-"""The contract of each service, by the class that declares the service, which is ``ServiceDefinition.contract``."""
-
-
 def contract_of(definition: ServiceDefinition) -> Contract:
     """Return the contract of a service definition, creating it if necessary."""
-    contract = _contracts.get(definition.contract)
-    if contract is None or contract.definition is not definition:
-        contract = _contracts[definition.contract] = Contract(definition)
+    contract: Contract | None = getattr(definition, "_derived", None)
+    if contract is None:
+        contract = Contract(definition)
+        _keep(contract)
     return contract
+
+
+def _keep(contract: Contract) -> None:
+    """Store a contract in its definition, which is otherwise frozen."""
+    object.__setattr__(contract.definition, "_derived", contract)
 
 
 def use_description(definition: ServiceDefinition, descriptions: Mapping[str, Mapping[str, Any]]) -> None:
@@ -218,9 +220,8 @@ def use_description(definition: ServiceDefinition, descriptions: Mapping[str, Ma
 
 def use_contract(contract: Contract) -> None:
     """Use a contract for the stubs of its definition."""
-    if (former := _contracts.get(contract.definition.contract)) is not None:
-        former.is_replaced = True
-    _contracts[contract.definition.contract] = contract
+    contract_of(contract.definition).is_replaced = True
+    _keep(contract)
 
 
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,99}")

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import gc
 import json
+import weakref
 from collections.abc import AsyncIterator
 from typing import Any
 
 import attrs
 import cbor2
+import cloudpickle
 import pytest
 
 import rpcnet
@@ -167,3 +170,49 @@ def test_a_stub_can_tell_that_a_description_has_replaced_its_contract() -> None:
     use_description(definition, former.descriptions)
     assert former.is_replaced
     assert not contract_of(definition).is_replaced
+
+
+def declared_service() -> type:
+    @rpcnet.service
+    class Local:
+        @rpcnet.rpc
+        async def name(self) -> str:
+            return Local.__name__
+
+    return Local
+
+
+def test_a_contract_is_freed_with_its_class() -> None:
+    service = declared_service()
+    contract = contract_of(definition_of(service))
+    assert contract.codecs(8, 1024) is contract_of(definition_of(service)).codecs(8, 1024)
+    references = [weakref.ref(service), weakref.ref(contract)]
+    del service, contract
+    gc.collect()
+    assert [reference() for reference in references] == [None, None]
+
+
+def test_a_subclass_and_its_base_keep_their_own_contracts() -> None:
+    base = declared_service()
+    contract = contract_of(definition_of(base))
+
+    @rpcnet.service
+    class Extended(base):
+        @rpcnet.rpc
+        async def count(self) -> int: ...
+
+    class InAsyncio(base):
+        @rpcnet.rpc(asyncio=True)
+        async def name(self) -> str: ...
+
+    assert list(contract_of(definition_of(Extended)).hashes) == ["count", "name"]
+    assert contract_of(definition_of(InAsyncio)).definition is definition_of(InAsyncio)
+    assert contract_of(definition_of(base)) is contract
+
+
+def test_a_contract_is_not_pickled_with_its_class() -> None:
+    service = declared_service()
+    before = cloudpickle.dumps(service)
+    contract_of(definition_of(service)).codecs(8, 1024)
+    assert cloudpickle.dumps(service) == before
+    assert list(contract_of(definition_of(cloudpickle.loads(before))).hashes) == ["name"]
