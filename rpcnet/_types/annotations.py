@@ -48,6 +48,7 @@ from rpcnet.errors import ConfigError
 from .aliases import filled, without_alias
 from .annotation_cache import cached_by_identity, forget_annotations
 from .arrays import TypedArray, read_array_type
+from .betterproto_messages import is_betterproto_message, warn_of_lost_presence
 from .constraints import Constraint, with_constraints
 from .custom_types import CUSTOM_TYPES, is_library_scalar, is_library_type, is_message_type
 from .delegation import (
@@ -787,9 +788,12 @@ def check_annotation(annotation: Any, where: str) -> None:
         if is_stream(written):
             raise ConfigError(f"{place}: {show(written)} is not supported: {STREAM_IS_NO_VALUE}")
     try:
-        _parts(annotation)  # Its errors name the place inside the annotation.
+        all_parts = _parts(annotation)  # Its errors name the place inside the annotation.
     except ConfigError as error:
         raise ConfigError(f"{where}{error}") from None
+    for part in all_parts:
+        if part.form is Form.CLASS and is_betterproto_message(part.type):
+            warn_of_lost_presence(part.type, class_fields(part.type), where)
 
 
 def _walk(

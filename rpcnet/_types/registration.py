@@ -4,8 +4,8 @@ The rules of this file:
 
 * Only an annotation selects a conversion, never the data. The name of the class is not sent, except as the tag of a
   union's member, and a value that is annotated with ``Any`` never uses a conversion.
-* A class that rpcnet can send by itself, with all its fields, cannot be registered. Other classes must be registered
-  before a service uses them.
+* A class that rpcnet can send by itself, with all its fields, cannot be registered. The messages of betterproto are
+  an exception, because their fields are not their whole state. A class must be registered before a service uses it.
 * A registration may replace rpcnet's own conversion of a data frame or a protobuf message. It may only replace another
   registration if both have the same ``sent_as``, and functions from the same modules, as when a notebook cell reruns.
 """
@@ -21,6 +21,7 @@ from rpcnet.errors import ConfigError
 
 from .annotation_cache import forget_annotations
 from .annotations import check_annotation, is_basic
+from .betterproto_messages import is_betterproto_message
 from .constraints import with_constraints
 from .custom_types import CUSTOM_TYPES, CustomType, is_library_type
 from .levels import is_stream, show
@@ -64,7 +65,8 @@ def register_type(cls: type[T], *, sent_as: Any, encode: Callable[[T], Any], dec
             f"{where}: the class is registered already, with another sent_as or the functions of another module; "
             "in a notebook, restart the kernel"
         )
-    if cls not in _origins and not is_library_type(cls) and is_basic(cls):  # rpcnet can send it by itself.
+    may_replace_conversion = cls in _origins or is_library_type(cls) or is_betterproto_message(cls)
+    if not may_replace_conversion and is_basic(cls):  # rpcnet can send it by itself.
         raise ConfigError(f"{where}: the class can be sent without a conversion")
     check_annotation(sent_as, f"{where}: sent_as")
     checked = with_constraints(sent_as, where, converts=False, default=attrs.NOTHING)
