@@ -62,7 +62,8 @@ def pydantic() -> Any:
 def comes_from(value: Any, *libraries: str) -> bool:
     """Return whether a class, or the class of an instance, is defined in one of these libraries or derives from one."""
     cls = value if isinstance(value, type) else type(value)
-    return any(base.__module__.partition(".")[0] in libraries for base in cls.__mro__)
+    # The module is None for a class of protobuf messages that was created at run time.
+    return any((base.__module__ or "").partition(".")[0] in libraries for base in cls.__mro__)
 
 
 def is_pydantic_class(cls: Any) -> bool:

@@ -139,7 +139,9 @@ def is_dependency(value: object) -> bool:
 
 def _class_names(value: object, *libraries: str) -> frozenset[str]:
     """Return the names of a value's class and of its bases, as far as they belong to one of these libraries."""
-    return frozenset(cls.__name__ for cls in type(value).__mro__ if cls.__module__.partition(".")[0] in libraries)
+    # The module is None for a class of protobuf messages that was created at run time.
+    bases = type(value).__mro__
+    return frozenset(cls.__name__ for cls in bases if (cls.__module__ or "").partition(".")[0] in libraries)
 
 
 def with_constraints(
@@ -317,7 +319,7 @@ class _Rewriter:
 
     def _constraint(self, kind: Any, checks: tuple[Any, ...]) -> Constraint | None:
         """Compile the checks for the values of a class; None, with a log message, if they cannot be applied."""
-        is_known = getattr(kind, "__module__", "").partition(".")[0] in _MODULES
+        is_known = (getattr(kind, "__module__", None) or "").partition(".")[0] in _MODULES
         # pydantic cannot check a generic class without its type arguments, such as a bare `Secret`.
         is_known = is_known and not getattr(kind, "__parameters__", ())
         checked_as = _CHECKED_AS.get(kind, kind if is_known else Any)

@@ -48,7 +48,7 @@ _MAX_MASK_LENGTH = len("255.255.255.255")
 
 def text_type(cls: type) -> TextType | None:
     """Return how the values of a class are sent; None if they are not sent as a string."""
-    library = cls.__module__.partition(".")[0]
+    library = (cls.__module__ or "").partition(".")[0]
     name = cls.__name__
     if library == "pathlib" and hasattr(cls, "as_posix"):
         return TextType((cls,), cls, operator.methodcaller("as_posix"))
