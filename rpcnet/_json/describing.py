@@ -44,7 +44,7 @@ import math
 import types
 import typing
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import attrs
 
@@ -90,6 +90,9 @@ from .styles import Style
 from .text import json_data
 from .writers import Writers
 
+if TYPE_CHECKING:
+    from rpcnet._types.protobuf_messages import MessageType
+
 logger = logging.getLogger("rpcnet.rpc")
 
 _FORMATS = {"EmailStr": "email", "IPv4Address": "ipv4", "IPv6Address": "ipv6", "_BaseUrl": "uri"}
@@ -111,6 +114,8 @@ class _Describer:
         self._style = style
         self._keys: dict[tuple[Annotation, bool], str] = {}
         """The key in ``schemas`` of each class and enum, by its type and ``is_input``."""
+        self._messages: dict[Any, Schema] = {}
+        """A reference to the schema of each of protobuf's messages and enums, by its descriptor."""
         self._wholes: dict[tuple[int, int, bool], tuple[Schema, bool]] = {}
         """The cache of ``_whole``."""
         self._generated: dict[tuple[Any, bool], Any] = {}
@@ -162,7 +167,7 @@ class _Describer:
     ) -> tuple[Schema, bool]:
         """Do the work of ``_whole``, without its cache."""
         adapter = None
-        before = (dict(self.schemas), dict(self._keys))
+        before = (dict(self.schemas), dict(self._keys), dict(self._messages))
         try:
             # There is only an adapter if the annotation uses pydantic, and pydantic can convert all of it.
             adapter = whole_adapter(annotation, written) if self._style is Style.FASTAPI else None
@@ -171,7 +176,7 @@ class _Describer:
             return self._from_pydantic(adapter, is_input=is_input) | _notes(written), True
         except Exception as error:  # noqa: BLE001 - classes may describe themselves with code of their own
             logger.warning("%s: OpenAPI cannot describe a type: %r", method.full_name, error)
-            self.schemas, self._keys = before  # Remove the schemas that were left unfinished.
+            self.schemas, self._keys, self._messages = before  # Remove the schemas that were left unfinished.
             return {}, adapter is not None
 
     def _parameter_default(self, parameter: Parameter, method: MethodDefinition) -> Schema:
@@ -274,8 +279,7 @@ class _Describer:
             case Form.CUSTOM:  # a class from `register_type`
                 custom = CUSTOM_TYPES[described.type]
                 if custom.message is not None:  # a protobuf message
-                    schema, named = custom.message.json_schemas(reference)
-                    return adopt(self.schemas, named, schema, key_of)
+                    return self._message(custom.message)
                 # The class is described by the type that it is sent as, or by its separate form for JSON.
                 return schema_of(root_of(described) if custom.json is None else custom.json.annotation)
             case Form.CLASS | Form.ENUM:
@@ -297,6 +301,15 @@ class _Describer:
                 return {"type": "array", "items": schema_of(described.arguments[0]), **unique}
         formats = [_FORMATS[base.__name__] for base in getattr(kind, "__mro__", ()) if base.__name__ in _FORMATS]
         return scalar_schema(describe_type(kind), self._style) | ({"format": formats[0]} if formats else {})
+
+    def _message(self, message: MessageType) -> Schema:
+        """Return the schema of a protobuf message, and add the messages and enums inside it to ``schemas``."""
+        new = message.json_schemas(reference, self._messages)
+        keys: dict[str, str] = {}  # `adopt` fills this in. A key differs from the name if that name is taken.
+        schema = adopt(self.schemas, new.named, new.root, key_of, keys)
+        for name, key in keys.items():
+            self._messages[new.descriptors[name]] = reference(key)
+        return schema
 
     def _named(self, described: Annotation, *, is_input: bool) -> Schema:
         """Return a reference to the schema of a class or an enum, which is added to ``schemas`` on first use."""

@@ -124,7 +124,11 @@ def key_of(name: str) -> str:
 
 
 def adopt(
-    target: dict[str, Schema], source: Mapping[str, Schema], root: Schema, name_of: Callable[[str], str]
+    target: dict[str, Schema],
+    source: Mapping[str, Schema],
+    root: Schema,
+    name_of: Callable[[str], str],
+    copied: dict[str, str] | None = None,
 ) -> Schema:
     """Copy the named schemas that a schema refers to, and return the schema with references to the copies.
 
@@ -133,23 +137,29 @@ def adopt(
         source: the named schemas.
         root: the schema with the references.
         name_of: returns the wanted name of a copy, given the name of the original.
+        copied: the name of the copy for each schema of ``source`` that earlier calls have copied. These schemas are not
+            visited again, and the new copies are added.
     """
+    if copied is None:
+        copied = {}
     # Find all named schemas that the root needs. `numbers` has the suffix of each copy's name; 1 means none.
     numbers = dict[str, int]()
     waiting = list(_references(root))
     while waiting:
-        if (name := waiting.pop()) not in numbers and name in source:
+        if (name := waiting.pop()) not in numbers and name in source and name not in copied:
             numbers[name] = 1
             waiting += _references(source[name])
     # Renaming one schema changes the schemas that refer to it, so repeat until no name clashes.
     while True:
         keys = {name: name_of(name) + (f"-{number}" if number > 1 else "") for name, number in numbers.items()}
+        keys |= copied
         copies = {name: _renamed(source[name], keys) for name in numbers}
         taken = dict(target)
         # `setdefault` adds a copy under a free name. An equal schema under that name is no clash.
         clashes = [name for name, copy in copies.items() if taken.setdefault(keys[name], copy) != copy]
         if not clashes:
             target.update(taken)
+            copied.update(keys)
             return cast(Schema, _renamed(root, keys))
         for name in clashes:
             numbers[name] += 1

@@ -11,9 +11,10 @@ The rules of this file:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
+import attrs
 from google.protobuf.descriptor import FieldDescriptor
 
 Schema = dict[str, Any]
@@ -78,28 +79,43 @@ def is_repeated(field: Any) -> bool:
     return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
 
 
-def json_schemas(descriptor: Any, reference: Callable[[str], Schema]) -> tuple[Schema, dict[str, Schema]]:
-    """Return the JSON Schema of a message, and the schemas that it refers to, by their full names.
+@attrs.frozen
+class MessageSchemas:
+    """The result of :func:`json_schemas`."""
+
+    root: Schema
+    """The schema to use where the message occurs."""
+    named: dict[str, Schema]
+    """The schemas of the messages and enums that were not known yet, by their full names."""
+    descriptors: dict[str, Any]
+    """The descriptor for each of those names."""
+
+
+def json_schemas(descriptor: Any, reference: Callable[[str], Schema], known: Mapping[Any, Schema]) -> MessageSchemas:
+    """Return the JSON Schema of a message, and the schemas that it refers to.
 
     Args:
         descriptor: describes the message.
         reference: takes a full name, and returns a schema that refers to it.
+        known: a reference for the descriptor of each message and enum that has a schema already. These are not
+            described again, because the methods of a large service share most of their messages.
     """
-    describer = _Describer(reference)
+    describer = _Describer(reference, known)
     root = describer.message(descriptor)
     describer.define_messages()
-    return root, describer.named
+    return MessageSchemas(root, describer.named, describer.descriptors)
 
 
 class _Describer:
     """Collects the schemas of messages and enums."""
 
-    def __init__(self, reference: Callable[[str], Schema]) -> None:
+    def __init__(self, reference: Callable[[str], Schema], known: Mapping[Any, Schema]) -> None:
         self._reference = reference
+        self._known = known
         self._undefined: list[Any] = []
         """The descriptors of the messages that only have a placeholder in ``named`` so far."""
         self.named: dict[str, Schema] = {}
-        """The schemas of messages and enums, by their full names."""
+        self.descriptors: dict[str, Any] = {}
 
     def message(self, descriptor: Any) -> Schema:
         """Return the schema to use where a message occurs. That is usually a reference to an entry in ``named``."""
@@ -108,8 +124,11 @@ class _Describer:
             return dict(_WELL_KNOWN[name])
         if descriptor.file.name == _WRAPPERS:
             return self._value(descriptor.fields_by_name["value"])
+        if descriptor in self._known:
+            return dict(self._known[descriptor])
         if name not in self.named:
             self.named[name] = {}  # a placeholder, for a message that contains itself
+            self.descriptors[name] = descriptor
             self._undefined.append(descriptor)
         return self._reference(name)
 
@@ -148,8 +167,11 @@ class _Describer:
     def _enum(self, descriptor: Any) -> Schema:
         if descriptor.full_name == "google.protobuf.NullValue":
             return {"type": "null"}
+        if descriptor in self._known:
+            return dict(self._known[descriptor])
         schema: Schema = {"type": "string", "enum": [value.name for value in descriptor.values]}
         if not descriptor.is_closed:
             schema = {"anyOf": [schema, {"type": "integer"}]}  # A value without a name is written as its number.
         self.named[descriptor.full_name] = schema
+        self.descriptors[descriptor.full_name] = descriptor
         return self._reference(descriptor.full_name)

@@ -12,13 +12,13 @@ The rules of this file:
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 # protobuf would import descriptor_pb2 when its JSON code first meets a map.
 from google.protobuf import descriptor_pb2, json_format  # noqa: F401
 
-from .protobuf_descriptors import Schema, has_own_json, json_schemas, may_lack_fields
+from .protobuf_descriptors import MessageSchemas, Schema, has_own_json, json_schemas, may_lack_fields
 
 _MAX_PROBLEM = 1000
 """How many characters of protobuf's explanation are shown. It may quote the input."""
@@ -81,9 +81,9 @@ class MessageType:
             raise ValueError(_problem(error)) from None
         return self.serialize(_with_required_fields(message))
 
-    def json_schemas(self, reference: Callable[[str], Schema]) -> tuple[Schema, dict[str, Schema]]:
+    def json_schemas(self, reference: Callable[[str], Schema], known: Mapping[Any, Schema]) -> MessageSchemas:
         """Return the JSON Schema of the class, and the schemas that it refers to; see ``protobuf_descriptors.py``."""
-        return json_schemas(self._descriptor, reference)
+        return json_schemas(self._descriptor, reference, known)
 
 
 def _with_required_fields(message: Any) -> Any:

@@ -56,9 +56,11 @@ def openapi_document(
     schemas = {"Error": _error({"type": "object"}), "ErrorCode": choice_schema(map(code_of, HTTP_STATUS))}
     # The header parameters that every method takes.
     shared = [_TIMEOUT, *({"name": name, "in": "header", "schema": {"type": "string"}} for name in headers)]
+    # The methods of one version of a service share their `JsonService`, whose schemas need only be copied once.
+    copied: dict[int, dict[str, str]] = {id(method.service): {} for method in methods}
     paths = {
         f"/{method.description.service}/{method.description.name}": {
-            "post": _Operation(method, schemas).describe(shared)
+            "post": _Operation(method, schemas, copied[id(method.service)]).describe(shared)
         }
         for method in methods
     }
@@ -131,11 +133,13 @@ def _with_titles(schemas: dict[str, Schema]) -> dict[str, Schema]:
 class _Operation:
     """Describes one method, and adds the classes and enums that it uses to ``schemas``."""
 
-    def __init__(self, method: Method, schemas: dict[str, Schema]) -> None:
+    def __init__(self, method: Method, schemas: dict[str, Schema], copied: dict[str, str]) -> None:
         self._method = method
         self._description = method.description
         self._json = method.json
         self._schemas = schemas
+        self._copied = copied
+        """The key in the document of each schema of the service that has been copied there; see ``adopt``."""
         # `json.aliases` maps each alias to the name of its parameter, and one parameter may have several aliases. In
         # the dict comprehension below, the last entry for a name wins. So the order is reversed, for the first to win.
         aliases = reversed(method.json.aliases.items()) if method.style is Style.FASTAPI else ()
@@ -169,6 +173,7 @@ class _Operation:
             source=self._method.service.schemas,
             root=schema,
             name_of=lambda name: key_of(f"{service}.{name}"),
+            copied=self._copied,
         )
 
     def _request(self) -> Schema:
