@@ -32,7 +32,6 @@ from typing import Any, TypeVar
 
 import trio
 
-from rpcnet._core.codec.bulky import is_bulky
 from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._net.rpc.codec_threads import decode_in_thread
 from rpcnet._net.rpc.server_session import IncomingCall
@@ -112,7 +111,7 @@ def decoding(codec: MethodCodec | None, run: Invoke[T]) -> Invoke[T]:
     async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[T]:
         if codec is not None:
             try:
-                is_slow = is_bulky(call.body)
+                is_slow = codec.are_arguments_bulky(call.body)
                 arguments = await in_trio(_in_thread, codec, call) if is_slow else codec.decode_arguments(call.body)
             except StatusError as error:
                 note_undecodable(call, error)

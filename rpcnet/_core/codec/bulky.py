@@ -4,7 +4,8 @@ Bulky messages are converted in a thread instead; see ``_net/rpc/codec_threads.p
 its own test:
 
 * Decoding: the receiver asks :func:`is_bulky` beforehand. A message is bulky if it is longer than ``BULKY_BYTES``, and
-  also has more than ``_FEW_VALUES`` values.
+  also has more than ``_FEW_VALUES`` values. Where JSON stands for protobuf messages, the receiver asks
+  :func:`is_bulky_for_protobuf` instead.
 * Encoding: the encoder starts in the event loop. It raises :class:`Bulky` when the value exceeds ``BULKY_ELEMENTS`` or
   ``BULKY_PART_BYTES``, and its caller then starts again in a thread.
 
@@ -33,7 +34,9 @@ from .typed_arrays import LongBody, Parts, ReceivedParts, heads
 T = TypeVar("T")
 
 BULKY_BYTES = 256 << 10
-"""A shorter message is decoded in the event loop."""
+"""A shorter message is decoded in the event loop, unless it has the JSON of protobuf messages."""
+LIGHT_BYTES = 8 << 10
+"""Not even the JSON of protobuf messages is bulky up to this size, so a fast path need not ask."""
 BULKY_ELEMENTS = 100_000
 """A value whose containers have more elements is encoded in a thread. A smaller one takes about a tenth of a second."""
 BULKY_PART_BYTES = 4 << 20
@@ -110,7 +113,7 @@ def is_bulky(body: bytes | bytearray | ReceivedParts | Parts) -> bool:
     """Return whether a message that has not been decoded yet should be decoded in a thread."""
     if len(body) <= BULKY_BYTES:
         return False
-    if bytes(body[:3]).startswith(_WITH_JSON):
+    if _may_have_json(body):
         return True
     # A long message may have one of the classes of `typed_arrays.py`, which keep its memory in place to avoid copies.
     if isinstance(body, Parts):  # It was encoded in this process, in several pieces of memory.
@@ -121,6 +124,18 @@ def is_bulky(body: bytes | bytearray | ReceivedParts | Parts) -> bool:
         return not body.is_one_string and is_bulky(body.joined())
     # Decoding a `LongBody` hands the memory of its arrays to the result. `readable` is the CBOR that then remains.
     return has_more_values(body.readable if isinstance(body, LongBody) else body, _FEW_VALUES)
+
+
+def is_bulky_for_protobuf(body: bytes | bytearray | ReceivedParts | Parts) -> bool:
+    """Like :func:`is_bulky`, for a value with protobuf messages.
+
+    protobuf parses JSON in Python, and needs about a second for ``BULKY_BYTES`` of small messages.
+    """
+    return len(body) > LIGHT_BYTES and (_may_have_json(body) or is_bulky(body))
+
+
+def _may_have_json(body: bytes | bytearray | ReceivedParts | Parts) -> bool:
+    return bytes(body[:3]).startswith(_WITH_JSON)
 
 
 def has_more_values(data: bytes | bytearray, limit: int) -> bool:

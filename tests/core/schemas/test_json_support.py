@@ -10,10 +10,11 @@ import cbor2
 from pydantic import Field
 
 import rpcnet
-from rpcnet._core.codec.bulky import BULKY_BYTES, is_bulky
+from rpcnet._core.codec.bulky import BULKY_BYTES, LIGHT_BYTES, is_bulky, is_bulky_for_protobuf
 from rpcnet._core.codec.typed_arrays import ReceivedParts
 from rpcnet._core.schemas.contracts import contract_of
 from rpcnet._core.schemas.schema import TypeSchema, class_names, describe_service, describe_type, method_with_names
+from rpcnet._json.bodies import embed
 from rpcnet.service import definition_of
 
 First, Second = (attrs.make_class("Item", {name: attrs.field(type=int)}) for name in "ab")
@@ -70,3 +71,12 @@ def test_long_json_is_decoded_in_a_thread_although_it_is_one_string():
     assert not is_bulky(cbor2.dumps([text]))
     assert is_bulky(cbor2.dumps(b"\1\1") + cbor2.dumps([text]))
     assert is_bulky(cbor2.dumps(cbor2.CBORTag(262, text.encode())))
+
+
+def test_json_for_protobuf_messages_is_bulky_much_sooner_than_other_data() -> None:
+    long_json = embed(b" " * LIGHT_BYTES)
+    assert is_bulky_for_protobuf(long_json)
+    assert not is_bulky(long_json)
+    assert not is_bulky_for_protobuf(long_json[:LIGHT_BYTES])
+    assert not is_bulky_for_protobuf(cbor2.dumps([1.5] * LIGHT_BYTES))
+    assert is_bulky_for_protobuf(cbor2.dumps([1.5] * BULKY_BYTES))
