@@ -217,6 +217,19 @@ class Catalog:
             versions = list(itertools.takewhile(lambda version: version.rank.is_of_current_node, versions))
         return [version.methods[method] for version in versions]
 
+    def other_workers(self, method: Method) -> list[rpcnet.NodeInfo]:
+        """Return the workers of a method's service that have not described this version; empty if no worker has."""
+        self._refresh()
+        service = method.description.service
+        own_ids = {
+            worker.node_id
+            for worker, version in self._described.items()
+            if version.methods.get(method.description.name) is method
+        }
+        if not own_ids:
+            return []
+        return [node for node in self._nodes if service in node.services and node.is_usable and node.id not in own_ids]
+
     async def newest(self) -> list[Method]:
         """Return the newest version of every exposed method, sorted by name, for the OpenAPI document.
 

@@ -12,6 +12,9 @@ have no *worker* at the moment, which is a node that offers it. And during an up
 The rules of this file:
 
 * A request goes to the newest version of its method that accepts the arguments.
+* Its call may go to any worker with a compatible contract, or else the first upgraded node would get all the load. But
+  a contract does not show everything that a node checks, such as the fields of a protobuf message. So if a node refuses
+  the arguments, the call is repeated on the workers that have described this very version.
 * The time limit covers the whole request, and is the deadline of the call. A client can shorten it, but not extend it.
 * A request is only tried again if its call never ran, and nothing has been read from the stream that it uploads.
 * When the client disconnects, the call is cancelled. Noticing a disconnect takes an extra task, which is expensive. So
@@ -26,7 +29,7 @@ import asyncio
 import math
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 import rpcnet
@@ -262,14 +265,23 @@ class Exchange:
         finally:
             errors.clear()  # Their tracebacks refer to this dict, and the cycle would keep the body alive.
 
-    async def _try(self, method: Method, metadata: Mapping[str, str], errors: dict[Method, Exception]) -> None:
-        """Call one version. If it has not run, so that another version may be tried, add the reason to ``errors``."""
+    async def _try(
+        self,
+        method: Method,
+        metadata: Mapping[str, str],
+        errors: dict[Method, Exception],
+        excluded: Sequence[rpcnet.NodeInfo] = (),
+    ) -> None:
+        """Call one version. If it has not run, so that another version may be tried, add the reason to ``errors``.
+
+        The call avoids the workers in ``excluded``.
+        """
         try:
             args = await self.request.arguments(method)
         except InvalidInput as invalid:
             errors[method] = invalid
             return
-        function = method.function(metadata)  # It makes the RPC call.
+        function = method.function(metadata, excluded)  # It makes the RPC call.
         try:
             if not self._has_streams:
                 await self.response.send_result(method, await self._call_unless_overloaded(function, args))
@@ -285,7 +297,12 @@ class Exchange:
             if not self._may_repeat(error):
                 # If the error is about an item of an uploaded stream, `with_line` names the line of that item.
                 raise self.request.with_line(error) from None
-            errors[method] = error  # The node has rejected the arguments, but another version may accept them.
+            # A call with a key stays with the owner of that key, because only the owner has the key's state.
+            may_move = not excluded and method.description.key is None
+            if may_move and (others := self._backend.require_catalog().other_workers(method)):
+                await self._try(method, metadata, errors, others)  # The refusal may have come from one of these.
+            else:
+                errors[method] = error  # This version has rejected the arguments, but another version may accept them.
 
     async def _call_unless_overloaded(self, function: Callable[..., Awaitable[object]], args: list[Any]) -> object:
         """Make a call without streams, unless its client would give up before the answer.

@@ -15,12 +15,14 @@ There are three ways in which a result becomes JSON:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 
 import rpcnet
 from rpcnet._asyncio.views import passed
 from rpcnet._clients.stubs import RemoteMethod
+from rpcnet._clients.targets import Target
+from rpcnet._core.balancing.versions import Limit
 from rpcnet._core.calls.bodies import encode_metadata
 from rpcnet._core.schemas.contracts import described_service
 from rpcnet._core.schemas.schema import MethodSchema
@@ -88,23 +90,44 @@ class Method:
             self._contract = json_contract(data, style, self.json.as_json, values=self.values, parses=parses)
         self._without_metadata: Any = getattr(cluster.stub(self._contract), description.name)
         """The method of the stub, which sends no metadata."""
+        client: rpcnet.ClusterClient = passed(cluster)
+        self._compatibility = client._caller._compatibility  # noqa: SLF001 - a part of the same package
 
-    def function(self, metadata: Mapping[str, str]) -> Callable[..., Any]:
-        """Return a function that calls the method with this metadata.
+    def function(self, metadata: Mapping[str, str], excluded: Sequence[rpcnet.NodeInfo] = ()) -> Callable[..., Any]:
+        """Return a function that calls the method with this metadata, on any compatible worker but the excluded ones.
 
         It is derived from the one stub, because creating a stub would slow down every request with a trace context.
         """
-        if not metadata:
+        if not metadata and not excluded:
             return cast("Callable[..., Any]", self._without_metadata)
         # The gateway runs in asyncio, but stubs belong to Trio. So the gateway usually gets their methods in a wrapper,
         # which `passed` removes.
         method: RemoteMethod = passed(self._without_metadata)
-        target = method.target.changed(metadata=encode_metadata(metadata, method.config.max_metadata_bytes))
+        target = method.target
+        if metadata:
+            target = target.changed(metadata=encode_metadata(metadata, method.config.max_metadata_bytes))
+        if excluded:
+            target = self._without_workers(target, excluded)
         if method is self._without_metadata:  # There was no wrapper, as in an asyncio service.
             return RemoteMethod.of(method.caller, target, method.config)
         # The new method needs a wrapper too. The old wrapper is a partial, which has the bridge from asyncio to Trio.
         bridge = self._without_metadata.args[0]
         return method.for_asyncio(bridge, target)
+
+    def _without_workers(self, target: Target, excluded: Sequence[rpcnet.NodeInfo]) -> Target:
+        """Return a target whose calls avoid some workers, and are balanced and retried among the rest as usual.
+
+        The client already keeps calls away from the workers that are incompatible with their contract. So the target
+        gets a contract identifier of its own, and the client is told that these workers are incompatible with it.
+        """
+        processes = [(node.id, node.boot_id) for node in excluded]
+        contracted = (target.name, f"{target.schema} without {processes}")
+        if contracted not in self._compatibility.known:
+            limit = Limit(-1, None, "it has described another version of the method")  # -1 means no call at all.
+            node_ids = frozenset(node.id for node in excluded)
+            for node in excluded:
+                self._compatibility.learn(contracted, node, node.boot_id, limit, here=node_ids)
+        return target.changed(contracted=contracted)
 
     def is_large(self, result: object) -> bool:
         """Return whether :meth:`result_json` should run in a thread, so that other requests go on."""
