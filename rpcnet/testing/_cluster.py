@@ -384,7 +384,9 @@ class SimulatedCluster(Processes, NetworkFaults):
             JoinError: a restarting node reached no seed, although all faults were over.
         """
         self._check_goes_on()
-        self._recorder.schedules.extend(getattr(schedule, "faults", ()))  # The report of a failure shows these faults.
+        argument: object = schedule
+        if isinstance(argument, FaultSchedule):  # The report of a failure shows it. Anything else is refused below.
+            self._recorder.schedules.append((self._clocks.true_time(), schedule))
         self._n_schedules += 1  # While a schedule plays, a program that fails to join is started again.
         try:
             await play(self, self._active_faults, schedule)

@@ -17,7 +17,7 @@ import reprlib
 from collections.abc import Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import count
-from typing import Any
+from typing import Any, cast
 
 import attrs
 
@@ -36,6 +36,9 @@ _REPR.maxlist = _REPR.maxtuple = _REPR.maxset = _REPR.maxfrozenset = _REPR.maxdi
 
 class NotLinearizable(AssertionError):
     """No order of the operations of a :class:`History` gives their results. The message shows the closest order."""
+
+    at: float | None = None
+    """The virtual time at which the offending operation ended; None outside a simulation."""
 
 
 class CheckInconclusive(RuntimeError):
@@ -166,7 +169,9 @@ class History:
             if not is_linearizable:
                 lines = _explanation(key, search)
                 lines += _doubts_about_never_ran(operations, Search(operations, model, initial, max_steps))
-                raise NotLinearizable("\n".join(lines))
+                error = NotLinearizable("\n".join(lines))
+                error.at = _culprit(search).ended_at
+                raise error
         if inconclusive is not None:
             raise inconclusive
 
@@ -191,13 +196,18 @@ def _inconclusive(key: Hashable, search: Search, max_steps: int) -> CheckInconcl
     )
 
 
+def _culprit(search: Search) -> _Recorded:
+    """Return the operation that blocks the longest order: of those that cannot follow, the one that ends first."""
+    completed, _ = search.candidates(search.longest)
+    return cast("_Recorded", min((search.completed[index] for index in completed), key=lambda operation: operation.end))
+
+
 def _explanation(key: Hashable, search: Search) -> list[str]:
     """Return the lines of a ``NotLinearizable``, given a search that has failed."""
     longest = search.longest
     completed, pending = search.candidates(longest)
     stuck = [search.completed[index] for index in completed]
-    # The operation that ends first must come before everything that starts later, so it is what blocks the order.
-    culprit = min(stuck, key=lambda operation: operation.end)
+    culprit = _culprit(search)
     _, expected = search.apply(longest.state, culprit)
     lines = [
         f"{_subject(key)} is not linearizable: {_outcome(culprit)}, but the model returns {_REPR.repr(expected)}",

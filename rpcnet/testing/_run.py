@@ -19,6 +19,7 @@ The rules of this file:
 from __future__ import annotations
 
 import inspect
+import math
 import os
 import re
 import threading
@@ -48,8 +49,10 @@ from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError
 
 from ._cluster import SimulatedCluster
 from ._determinism import FinishedRun, compare, is_check_wanted
+from ._history import NotLinearizable
 from ._observing import described
 from ._processes import Supervision
+from ._schedule_listing import listing
 from ._virtual import strict_process
 from ._watchdog import MAX_TURNS, STUCK_AFTER, Watchdog
 
@@ -96,10 +99,7 @@ class Reproduction:
         if self.directory is not None:
             for number, recorder in enumerate(recorders, 1):
                 error.add_note(self._save(self.directory, recorder, f"-run{number}" if len(recorders) > 1 else ""))
-        # `schedules` has the faults that the scenario has injected through a fault schedule. Show each fault as code
-        # that the user can paste. `order=()` is the default of that argument, so it is left out.
-        faults = [f"Fault: {fault}".replace(", order=()", "") for fault in recorders[0].schedules]
-        if lines := [*faults, *summary(recorders[0].without_messages, described(sole_error(error)))]:
+        if lines := _report(sole_error(error), recorders[0]):
             error.add_note("\n".join(["What happened:", *lines]))
 
     def _save(self, directory: Path, recorder: Recorder, suffix: str) -> str:
@@ -112,6 +112,16 @@ class Reproduction:
         except OSError as error:
             return f"The trace is not saved: {path}: {error.strerror}"
         return f"The trace is saved; see it with: rpcnet sim replay {path}"
+
+
+def _report(error: BaseException, recorder: Recorder) -> list[str]:
+    """Return the lines that show the faults and the story of a failed run."""
+    trace = recorder.without_messages
+    ended_at = math.inf if recorder.ended_at is None else recorder.ended_at
+    # A history is checked at the end of a run, but its error knows when the violation happened.
+    failed_at = error.at if isinstance(error, NotLinearizable) else None
+    story = summary(trace, described(error), parameters=recorder.parameters, failed_at=failed_at)
+    return [*listing(recorder.schedules, ended_at), *story]
 
 
 ScenarioFunction = Callable[[SimulatedCluster], Awaitable[object]]

@@ -1,4 +1,4 @@
-"""A failed simulation explains itself: the search, the summary of the trace, and the picture."""
+"""A failed simulation explains itself: the search, the plugin's report, and the picture."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ import pytest
 
 import rpcnet
 from rpcnet._simulator.traces.spans import call_spans, cuts
-from rpcnet._simulator.traces.summary import MAX_LINES, summary
 from rpcnet._simulator.traces.timeline import Timeline
 from rpcnet._simulator.traces.timeline_drawing import draw_timeline
 from rpcnet.testing import FaultSchedule, Partition, SimulatedCluster, TraceEntry, run
@@ -34,26 +33,6 @@ CUTS = [
     TraceEntry(6.0, "network", "repair all -> a"),
     TraceEntry(8.0, "network", "repair"),
 ]
-
-
-def test_the_summary_finds_the_repeated_and_the_named_call_among_many() -> None:
-    words = ("calls", "serves", "returns", "gets")
-    usual = [TraceEntry(n, "a", f"{word} Shop.order({n})", "call", n) for n in range(10, 900) for word in words]
-    _, *lines = summary([*RETRIED, *usual], "AssertionError: order 345 is missing")
-    assert len(lines) <= MAX_LINES
-    assert lines[:12] == [str(entry) for entry in (*RETRIED, *usual) if entry.cause in (0, 1, 345)]
-
-
-def test_the_summary_shows_a_late_request_with_the_call_that_overtook_it() -> None:
-    steps = [(number, word, "get('key-1')") for number in range(3, 60) for word in ("calls", "serves", "returns")]
-    late = [(1, word, "fill('key-1', 5)") for word in ("calls", "serves", "returns")]
-    steps[60:60] = [late[0], *[(2, word, "drop('key-1')") for word in ("calls", "serves", "returns")], *late[1:]]
-    trace = [
-        TraceEntry(at=at, node="a", what=f"{word} Cache.{call}", kind="call", cause=number)
-        for at, (number, word, call) in enumerate(steps)
-    ]
-    shown = "".join(summary(trace, "AssertionError: key-1 is stale"))
-    assert shown.index("calls Cache.fill") < shown.index("serves Cache.drop") < shown.index("serves Cache.fill")
 
 
 def test_the_picture_has_calls_crashes_and_partitions() -> None:
@@ -116,7 +95,7 @@ def test_pytest_reports_the_shrunk_faults_and_the_log(tmp_path: Path) -> None:
     assert "only exists in a run of pytest-trio" in text
     assert "Explanation" not in text
     _, report = text.split("What happened:\n")
-    assert report.count("Fault: ") == 1
+    assert report.count("(at=") == 1
     for words in ("starts again", "WARNING has started", "raises AssertionError", "PYTHONHASHSEED is not set"):
         assert words in report
 

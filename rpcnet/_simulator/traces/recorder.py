@@ -29,7 +29,7 @@ import math
 from collections import deque
 from collections.abc import Iterator
 from heapq import merge
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rpcnet._net.addresses import Address, format_address
 from rpcnet._net.security.sealing import SEALED_TYPES
@@ -38,8 +38,8 @@ from .trace import EntryKind, Message, Trace, TraceEntry
 
 MAX_ENTRIES = 100_000
 """The default limit on events and faults in a trace, and on messages."""
-_MAX_SCHEDULES = 6
-"""How many faults of fault schedules are kept for the report of a failure."""
+_MAX_SCHEDULES = 4
+"""How many fault schedules are kept for the report of a failure."""
 _DETAILS = "calls and lines of the log"
 """The name of the details in the text of a gap."""
 
@@ -103,9 +103,9 @@ class Recorder:
         """Each detail, and whether it is shown to the test."""
         self._shown_calls = 0
         """A hash of all steps of calls that are shown."""
-        self.schedules: deque[object] = deque(maxlen=_MAX_SCHEDULES)
-        """The latest faults of schedules, for the report of a failure. They are not a part of the trace, and the
-        recorder only stores them for others."""
+        self.schedules: deque[tuple[float, Any]] = deque(maxlen=_MAX_SCHEDULES)
+        """The latest fault schedules, each after the time at which it began. They are not a part of the trace, and the
+        recorder only stores them for the report of a failure."""
         self.parameters: dict[str, tuple[str, ...]] = {}
         """The names of the parameters of each method that was served. They too are only stored for the report."""
         self._gaps: dict[str, _Gap] = {}

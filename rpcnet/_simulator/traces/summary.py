@@ -1,178 +1,300 @@
-"""Chooses the few entries of a trace that are most likely to explain why a test has failed.
+"""Chooses the lines of a trace that are most likely to explain why a test has failed.
 
-A trace has thousands of entries. ``rpcnet.testing.run`` adds about two dozen of them to the error, under "What
-happened". The main clue is the message of the error: if an assertion mentions ``order-17``, the calls with that
-argument matter. Such a word is called an *identifier* here.
+A trace has thousands of entries. ``rpcnet.testing.run`` adds a few dozen lines to the error, under "What happened".
+They are found in three stages:
 
-Entries are chosen by priority, and then shown in the order of time. ``_candidates`` lists the priorities. Each priority
-has a quota of lines, so that a flood of one kind does not hide the others. The entries of one call are chosen together.
+1. The *clues* are the words in the message of the error that look like data, such as ``order-17``. The calls and the
+   lines of the log that contain a clue are chosen first.
+2. The times of those lines, and of the failure itself, are the *anchors*. The story has probably happened there.
+3. The remaining lines go to what is nearest to an anchor: faults, unusual calls, the log, and the calls of each method.
+   All methods get the same share. So the calls of a rare method, such as votes, reach far back, and heartbeats do not.
 
-Most functions refer to an entry by its index in the list ``entries``. An entry of a call is recognized by its first
-word: the caller "calls", and then "gets" a result or "fails"; the server "serves", and then "returns" a result or
-"answers" with an error. A periodic method "runs" instead of being served, a caller that has to wait "finds" no free
-worker, and "raises" reports an exception.
+``summary`` lists these priorities. Each has a quota of lines, so that a flood of one kind does not hide the others.
+Nothing here knows any protocol. ``calls.py`` joins the entries of a call into one line.
 """
 
 from __future__ import annotations
 
-import re
+from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice, zip_longest
+from typing import TypeAlias, TypeVar
 
+from .calls import UNFINISHED, TracedCall, folded, traced_calls
+from .summary_lines import WORD, Line, call_line, entry_line, fault_lines, method_lines
 from .trace import TraceEntry
 
-MAX_LINES = 24
-_MAX_WIDTH = 140
+T = TypeVar("T")
+Lines: TypeAlias = dict[int, Line]
+"""Lines of the report, by the index of the entry at whose place each line is shown."""
+
+MAX_LINES = 60
+_MAX_CLUES = 6
 _MAX_MENTIONS = 16
-"""An identifier that occurs in more entries than this is too common to be a clue."""
-_MAX_OF_CALL = 8
-"""The maximum number of entries that are chosen along with an entry of the same call."""
-_WORD = re.compile(r"\w+(?:[-/]\w+)*")
-_NOISE = re.compile(r" boot=\d+ inc=\d+ \w+")
-"""The part of a membership event that the summary leaves out."""
+"""A number that occurs in more calls than this only counts where it is the first argument."""
+_MAX_STEPS = 8
+"""The maximum number of lines for a call that is shown step by step."""
+_AFTERMATH = 4.0
+"""What follows an anchor cannot have caused it, so it counts as this many times further away."""
 _TELLING_EVENTS = ("NodeFailed", "NodeLeft", "NodeReplaced", "NodeRecovered", "PartitionDetected")
 """The membership events that are worth a line in the summary."""
 
 
-def summary(trace: Iterable[TraceEntry], message: str) -> list[str]:
-    """Return a heading and at most ``MAX_LINES`` entries as lines, given the message of the failure.
+def summary(
+    trace: Iterable[TraceEntry],
+    message: str,
+    *,
+    parameters: Mapping[str, Sequence[str]] | None = None,
+    failed_at: float | None = None,
+) -> list[str]:
+    """Return a line for each method, a heading, and at most ``MAX_LINES`` lines of the trace; empty if there are none.
 
-    The result is empty if no entry is worth showing.
+    Args:
+        trace: the trace of the run.
+        message: the message of the error.
+        parameters: the names of the parameters of each method.
+        failed_at: the time at which the invariant was broken, if that is known to be before the end of the run.
     """
     entries = [entry for entry in trace if entry.message is None]  # Datagrams are never shown.
-    chosen: set[int] = set()
-    for quota, groups in _candidates(entries, message):
-        limit = min(len(chosen) + quota, MAX_LINES)
-        for group in groups:
-            with_group = chosen.union(group)
-            if len(with_group) <= limit:  # A group is taken completely or not at all.
-                chosen = with_group
-    if not chosen:
+    story = _Story(entries, message, failed_at)
+    story.take(_MAX_STEPS + 1, story.exception())
+    story.with_clues |= story.take(12, story.races())
+    story.with_clues |= story.take(22, story.mentions())
+    story.set_anchors()
+    story.take(14, story.faults())
+    story.take(8, story.unusual_calls())
+    story.take(8, story.log())
+    story.take(14, story.calls_of_each_method())
+    story.take(3, story.events())
+    if not story.with_clues:  # Without a clue, any part of the run may matter.
+        story.take(MAX_LINES, _in_turns([story.log(), story.calls_of_each_method(), story.faults()]))
+    story.take(MAX_LINES, story.faults_between_lines())
+    if not story.chosen:
         return []
-    lines = [_NOISE.sub("", str(entries[index])) for index in sorted(chosen)]
-    heading = f"{len(chosen)} of the {len(entries)} entries of the trace:"
-    return [heading, *(line if len(line) <= _MAX_WIDTH else f"{line[:_MAX_WIDTH]}..." for line in lines)]
+    until = "" if failed_at is None else f" until {failed_at:.4f}"
+    legend = " (* has a value from the error)" if story.with_clues else ""
+    heading = f"Selected from the trace{until}{legend}:"
+    return [*method_lines(story.all_calls, parameters or {}), heading, *story.lines()]
 
 
-def _candidates(entries: Sequence[TraceEntry], message: str) -> Iterator[tuple[int, Iterable[list[int]]]]:
-    """Yield the priorities, the highest first. Each is a quota of lines, and groups of entries to fill it with."""
-    calls: dict[int, list[int]] = {}  # The entries of each call, by the number of the call.
-    by_kind: dict[str, list[int]] = {"call": [], "log": [], "fault": [], "event": [], "gap": []}
-    for index, entry in enumerate(entries):
-        by_kind[entry.kind].append(index)
-        if entry.kind == "call":
-            calls.setdefault(entry.cause, []).append(index)
-    calls_and_log = sorted(by_kind["call"] + by_kind["log"])
-    fault_times = [entries[index].at for index in by_kind["fault"][-MAX_LINES:]]
+class _Story:
+    """The lines that are chosen so far. Most methods yield candidates, the best first, for :meth:`take`."""
 
-    def grouped(indices: Iterable[int]) -> Iterator[list[int]]:
-        """Yield a group for each entry: the entry alone, or together with the other entries of its call."""
-        for index in indices:
-            if entries[index].kind == "call":
-                yield [index, *calls[entries[index].cause][:_MAX_OF_CALL]]
-            else:
-                yield [index]
+    def __init__(self, entries: Sequence[TraceEntry], message: str, failed_at: float | None) -> None:
+        self.chosen: Lines = {}
+        self.with_clues: set[int] = set()
+        """The indices of the lines that were chosen for their clues."""
+        # Nothing after the failure is chosen. But a call that began before the failure is shown with its outcome.
+        n_relevant = _count_until_failure(entries, failed_at)
+        self.all_calls = [call for call in traced_calls(entries) if call.index < n_relevant]
+        entries = self._entries = entries[:n_relevant]
+        self._calls = folded(self.all_calls, entries)
+        self._log = [index for index, entry in enumerate(entries) if entry.kind == "log"]
+        self._faults = fault_lines(entries)
+        self._clues = _clues(message, {entry.node for entry in entries})
+        self._calls_by_clue = {clue: self._calls_with(clue) for clue in self._clues}
+        self._methods_with_clues = {
+            call.method for clue, calls in self._calls_by_clue.items() if not clue.isdigit() for call in calls
+        }
+        self._anchors = [] if failed_at is None else [failed_at]
 
-    # Each `yield` is one priority, and its number is the quota of lines. The highest priorities are the last
-    # exception, and then the faults, the latest first.
-    exceptions = [index for index in calls_and_log if entries[index].word == "raises"]
-    yield 9, grouped(exceptions[-1:])
-    yield 8, grouped(reversed(by_kind["fault"]))
+    def take(self, quota: int, candidates: Iterable[Lines]) -> set[int]:
+        """Add up to ``quota`` lines, and return their indices. A candidate is taken completely or not at all."""
+        before = set(self.chosen)
+        limit = min(len(self.chosen) + quota, MAX_LINES)
+        for lines in candidates:
+            if len(self.chosen) >= limit:
+                break
+            is_new = self.chosen.keys().isdisjoint(lines)  # A call may already be shown in its other form.
+            if is_new and len(self.chosen) + len(lines) <= limit:
+                self.chosen |= lines
+        return self.chosen.keys() - before
 
-    # Entries with an identifier from the message, and among them first the calls that were served out of order.
-    yield 12, _races(entries, calls.values(), message)
-    yield 10, grouped(_mentioned(entries, calls_and_log, message))
+    def lines(self) -> Iterator[str]:
+        """Yield the chosen lines in the order of time."""
+        marked = self.with_clues.union(call.index for calls in self._calls_by_clue.values() for call in calls)
+        for index in sorted(self.chosen):
+            text = self.chosen[index]()
+            yield f"*{text.removeprefix(' ')}" if index in marked else text
 
-    # Unusual calls, the strangest first. Each call is represented by its first entry.
-    strangeness = {steps[0]: _strangeness([entries[index] for index in steps]) for steps in calls.values()}
-    unusual = [index for index, rank in strangeness.items() if rank > 0]
-    yield 8, grouped(sorted(unusual, key=lambda index: -strangeness[index]))
+    def _entry(self, index: int) -> Lines:
+        return {index: lambda: entry_line(self._entries[index], self._clues)}
 
-    # Membership events. Many nodes report the same event, and only the earliest report is wanted. A dict keeps the last
-    # value for each key, so go through the reports backwards.
-    first_reports = {entries[index].what: index for index in reversed(by_kind["event"])}
-    yield 3, grouped(index for index in sorted(first_reports.values()) if entries[index].word in _TELLING_EVENTS)
+    def _steps(self, call: TracedCall) -> Lines:
+        """Return the lines that show a call step by step. Among too many steps, those of the handlers come first."""
+        indices = dict.fromkeys([call.sent, *call.starts, *call.indices("raises"), *call.steps])
+        relevant = (index for index in indices if index < len(self._entries))
+        return {index: self._entry(index)[index] for index in islice(relevant, _MAX_STEPS)}
 
-    def distance_to_fault(index: int) -> float:
-        """Return the seconds between an entry and the nearest fault. Without faults, later entries count as nearer."""
-        return min((abs(entries[index].at - at) for at in fault_times), default=-index)
+    def _call(self, call: TracedCall) -> Lines:
+        return {call.index: lambda: call_line(call, self._clues)} if call.fits_one_line else self._steps(call)
 
-    # The log around the faults, and finally the end of the run.
-    yield 6, grouped(sorted(by_kind["log"], key=distance_to_fault))
-    quota = 4 if fault_times else MAX_LINES  # Without faults, the end of the run may fill all remaining lines.
-    yield quota, grouped(reversed(calls_and_log[-MAX_LINES:]))
+    # --- stage 1: the failure and its clues
+
+    def exception(self) -> Iterator[Lines]:
+        """Yield the last exception of a process, with its call. If it has ended the run, it is an anchor."""
+        raised = [index for index, entry in enumerate(self._entries) if entry.word == "raises"]
+        for index in raised[-1:]:
+            if index == len(self._entries) - 1:
+                self._anchors.append(self._entries[index].at)
+            calls = [call for call in self.all_calls if index in call.steps]
+            yield self._entry(index) | (self._steps(calls[0]) if calls else {})
+
+    def _calls_with(self, clue: str) -> list[TracedCall]:
+        """Return the calls whose arguments or outcome contain a clue."""
+        calls = [call for call in self._calls if _contains(f"{call.arguments} {call.outcome}", clue)]
+        if clue.isdigit() and len(calls) > _MAX_MENTIONS:  # Numbers often agree by chance.
+            return [call for call in calls if call.arguments.partition(",")[0] == clue]
+        return calls
+
+    def races(self) -> Iterator[Lines]:
+        """Yield each late request with the calls that have overtaken it, if they have the same clue.
+
+        For example, ``put('k1', 1)`` times out, and is served after the later ``delete('k1')``.
+        """
+        n_clues = Counter(chain.from_iterable(self._calls_by_clue.values()))
+        races = {}
+        for calls in self._calls_by_clue.values():
+            for position, late in enumerate(calls):
+                served_before = calls[max(0, position - _MAX_MENTIONS) : position]
+                overtakers = [call for call in served_before if call.starts and call.sent > late.sent]
+                if overtakers and late.is_late:
+                    races[late] = overtakers
+        for late in sorted(races, key=lambda call: (-n_clues[call], -call.index))[:2]:
+            lines = self._steps(late)
+            for call in races[late][:2]:
+                lines |= self._call(call)
+            yield lines
+
+    def mentions(self) -> Iterator[Lines]:
+        """Yield the calls and the lines of the log that contain a clue. All clues get the same share."""
+        return _in_turns(self._mentions_of(clue) for clue in self._clues)
+
+    def _mentions_of(self, clue: str) -> Iterator[Lines]:
+        """Yield the lines with one clue: for each method and server the first and the last, and then those between."""
+        calls = self._calls_by_clue[clue]
+        log = [index for index in self._log if _contains(self._entries[index].what, clue)]
+        log = [index for index in log if self._entries[index].word != "raises"]
+        if len(calls) == 1 and not clue.isdigit():
+            return chain([self._steps(calls[0])], map(self._entry, _from_both_ends(log)))
+        groups = _grouped(calls, lambda call: (call.method, call.server, bool(call.starts)))
+        groups.sort(key=lambda group: not group[0].starts)
+        queues = [map(self._call, _from_both_ends(group)) for group in groups]
+        return _in_turns([map(self._entry, _from_both_ends(log)), *queues])
+
+    # --- stages 2 and 3: what is near
+
+    def set_anchors(self) -> None:
+        """Make the lines so far the anchors. Without any, use the end of the run."""
+        times = {self._entries[index].at for index in self.chosen}
+        self._anchors = sorted(times.union(self._anchors)) or [entry.at for entry in self._entries[-1:]]
+
+    def _distance(self, index: int) -> float:
+        """Return the seconds between an entry and the nearest anchor."""
+        at = self._entries[index].at
+        return min(anchor - at if at <= anchor else (at - anchor) * _AFTERMATH for anchor in self._anchors)
+
+    def _may_matter(self, call: TracedCall) -> bool:
+        """Return whether a call without a clue can be a part of the story."""
+        if not self.with_clues:
+            return True
+        if call.at > self._anchors[-1]:
+            return False
+        # If the method has calls with a clue, its earlier calls are about other orders, keys or values.
+        return call.method not in self._methods_with_clues or call.at >= self._anchors[0]
+
+    def faults(self) -> Iterator[Lines]:
+        for index in sorted(self._faults, key=self._distance):
+            yield {index: self._faults[index]}
+
+    def faults_between_lines(self) -> Iterator[Lines]:
+        """Yield the faults during the period that the report covers, because a gap in them would mislead."""
+        first = min(self.chosen, default=0)
+        last = max(self.chosen, default=0)
+        return (lines for lines in self.faults() if first < min(lines) < last)
+
+    def unusual_calls(self) -> Iterator[Lines]:
+        """Yield the unusual calls. The rarer a kind of oddity is for its method, the earlier it comes."""
+        unusual = [call for call in self._calls if _oddity(call) and self._may_matter(call)]
+        unusual.sort(key=lambda call: self._distance(call.index))
+        groups = _grouped(unusual, lambda call: (call.method, _oddity(call)))
+        groups.sort(key=len)
+        for call in _in_turns(groups):
+            lines = self._call(call)
+            yield lines if call.overlaps is None else self._call(call.overlaps) | lines
+
+    def log(self) -> Iterator[Lines]:
+        return map(self._entry, sorted(self._log, key=self._distance))
+
+    def calls_of_each_method(self) -> Iterator[Lines]:
+        """Yield the calls that are not shown yet, one of each method in turn. Calls without a handler come last."""
+        calls = [call for call in self._calls if call.index not in self.chosen and self._may_matter(call)]
+        calls.sort(key=lambda call: (not call.starts, self._distance(call.index)))
+        return map(self._call, _in_turns(_grouped(calls, lambda call: call.method)))
+
+    def events(self) -> Iterator[Lines]:
+        """Yield the membership events. Many nodes report the same event, and only the first report is wanted."""
+        first_reports: dict[str, int] = {}
+        for index, entry in enumerate(self._entries):
+            if entry.kind == "event" and entry.word in _TELLING_EVENTS:
+                first_reports.setdefault(entry.what, index)
+        return map(self._entry, sorted(first_reports.values(), key=self._distance))
 
 
-def _identifiers(message: str) -> list[str]:
+def _count_until_failure(entries: Sequence[TraceEntry], failed_at: float | None) -> int:
+    """Return the number of entries up to the failure."""
+    if failed_at is not None:
+        return bisect_right(entries, failed_at, key=lambda entry: entry.at)
+    # An exception in the last instant has ended the run. What follows it, such as the end of all faults, is cleanup.
+    for index in reversed(range(len(entries))):
+        if entries[index].at < entries[-1].at:
+            break
+        if entries[index].word == "raises":
+            return index + 1
+    return len(entries)
+
+
+def _clues(message: str, nodes: Collection[str]) -> list[str]:
     """Return the words in the first line of a message that look like data: they are quoted, or not only letters."""
     first_line = message.partition("\n")[0]
-    return [word for word in _WORD.findall(first_line) if not word.isalpha() or f"'{word}'" in message]
+    words = dict.fromkeys(WORD.findall(first_line))
+    clues = [word for word in words if word not in nodes and (not word.isalpha() or f"'{word}'" in first_line)]
+    return clues[:_MAX_CLUES]
 
 
-def _races(entries: Sequence[TraceEntry], calls: Iterable[list[int]], message: str) -> list[list[int]]:
-    """Find *races*: requests that were overtaken by a later call with the same identifier among its arguments.
-
-    For example, ``put('k1', 1)`` is delayed, and is served after the later ``put('k1', 2)``. Each returned group has
-    the *steps*, the indices of the entries, of the late request and of up to two calls that overtook it. The groups
-    whose late request has the most identifiers of the message come first.
-    """
-    identifiers = set(_identifiers(message))
-
-    # For each start of a handler, collect the steps to show: the first two steps of its call, and the start itself. For
-    # a late request, these are typically "calls", then "fails" because the caller has given up, and finally "serves".
-    handler_starts = []
-    for call in calls:
-        steps = [index for index in call if entries[index].word in ("calls", "fails", "serves")]
-        starts = [index for index in steps if entries[index].word == "serves"]
-        handler_starts += [(start, sorted({*steps[:2], start})) for start in starts]
-
-    # Indices follow the order of time, so `steps[0]`, the entry "calls", says when a call was sent.
-    # `newest[identifier][method]` has the steps of the call that was sent last, among the calls served so far.
-    newest: dict[str, dict[str, list[int]]] = {identifier: {} for identifier in identifiers}
-    races = []  # Pairs of a sort key and a group.
-    # Go through the handlers in the order in which they started.
-    for index, steps in sorted(handler_starts):
-        method, _, arguments = entries[index].what.partition("(")
-        # The keys are the identifiers of the message among the arguments of this call.
-        words = _WORD.findall(arguments)
-        keys = [word for word in words if word in identifiers and not word.isdigit()]
-        if not keys and words and words[0] in identifiers:
-            keys = words[:1]  # Numbers often agree by chance, so a number only counts as the first argument.
-        # The call was overtaken if a call with the same key was sent later, but has been served already. That call
-        # may be of any method, as `delete('k1')` may overtake `put('k1', 1)`.
-        for key in keys:
-            sent_later = [other_steps for other_steps in newest[key].values() if other_steps[0] > steps[0]]
-            if sent_later:
-                n_shared = len(identifiers.intersection(words))
-                race_steps = [*steps, *chain(*sent_later[:2])]
-                races.append((-n_shared, race_steps))  # The minus sorts the best race first.
-            previous_steps = newest[key].get(method, steps)
-            newest[key][method] = max(steps, previous_steps)  # Lists compare by their first step: when they were sent.
-    return [group for _, group in sorted(races)]
+def _contains(text: str, clue: str) -> bool:
+    return clue in text and clue in WORD.findall(text)  # The first test is much faster.
 
 
-def _mentioned(entries: Sequence[TraceEntry], indices: Sequence[int], message: str) -> Iterable[int]:
-    """Return the entries among ``indices`` that contain a rare identifier of a message, identifier by identifier."""
-    mentions: dict[str, list[int]] = {identifier: [] for identifier in _identifiers(message)}
-    for index in indices:
-        for identifier in mentions.keys() & _WORD.findall(entries[index].what):
-            mentions[identifier].append(index)
-    return chain.from_iterable(group for group in mentions.values() if len(group) <= _MAX_MENTIONS)
+def _oddity(call: TracedCall) -> str:
+    """Return what is unusual about a call; empty if nothing is."""
+    if len(call.starts) > 1:
+        return "served twice"
+    if call.is_late:
+        return "late"
+    if call.overlaps is not None:
+        return "concurrent"
+    if call.outcome in (UNFINISHED, "cancelled"):
+        return "cut short"
+    if call.failure and call.step("returns") is not None:
+        return "lost answer"
+    return ""
 
 
-def _strangeness(call: Sequence[TraceEntry]) -> int:
-    """Return how unusual a call is, given its entries; 0 if it simply succeeded."""
-    words = Counter(entry.word for entry in call)
-    handlers_started = words["serves"] + words["runs"]
-    handlers_finished = words["returns"] + words["answers"]
-    has_failed = words["fails"] > 0 or words["finds"] > 0  # The latter is "finds no free worker".
-    if handlers_started > 1:
-        return 4  # The call was served twice.
-    if handlers_started > handlers_finished:
-        return 3  # A handler was cancelled, or has never finished.
-    if has_failed and words["returns"]:
-        return 2  # The caller saw a failure, but a handler has succeeded.
-    if has_failed:
-        return 1
-    return 0
+def _grouped(items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]:
+    """Group items by a key. The groups and their items keep their order."""
+    groups: dict[Hashable, list[T]] = {}
+    for item in items:
+        groups.setdefault(key(item), []).append(item)
+    return list(groups.values())
+
+
+def _in_turns(queues: Iterable[Iterable[T]]) -> Iterator[T]:
+    """Yield the first item of each queue, then the second item of each, and so on."""
+    return (item for items in zip_longest(*queues) for item in items if item is not None)
+
+
+def _from_both_ends(items: Sequence[T]) -> Iterator[T]:
+    """Yield the first item, the last, the second, and so on."""
+    return islice(_in_turns([items, reversed(items)]), len(items))

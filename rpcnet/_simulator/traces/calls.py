@@ -1,0 +1,216 @@
+"""Joins the entries of each call, so that the report of a failure (``summary.py``) can show a call in one line.
+
+The entries of a call are its *steps*, and are recognized by their first word. The caller "calls", or "finds" no worker,
+and then "gets" a result or "fails". The server "serves", and then "returns" a result, "answers" with an error, or
+"cancels" the handler. A periodic method "runs" instead of being served, and "raises" reports an exception.
+
+These steps::
+
+    1.0000  a  calls Shop.order('tea'), attempt 1 at b  #7
+    1.5000  a  fails Shop.order('tea'): DeadlineExceeded: the caller's deadline passed  #7
+    1.8000  b  serves Shop.order('tea')  #7
+    1.8000  b  returns 3 from Shop.order('tea')  #7
+
+become one line, at the time of the handler::
+
+    1.8000  b  serves Shop.order('tea') for a -> 3; sent at 1.0000; a gets DeadlineExceeded at 1.5000  #7
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Collection, Hashable, Iterable, Sequence
+from functools import cached_property
+
+import attrs
+
+from .trace import TraceEntry
+
+_CALL = re.compile(r"([\w.-]+)\((.*)\)(?:, attempt \d+)?(?: at (\S+))?$")
+"""The method, the arguments and the destination in the first step of a call."""
+_NOTABLE_SECONDS = 0.05
+"""A line mentions the time on the way, or in the handler, if it is at least this long."""
+_RARE = 0.25
+_ENDS_OF_PROCESS = ("crashes", "is killed", "exits")
+UNFINISHED = "unfinished"
+"""The outcome of a handler that was still running when its process or the run ended."""
+
+
+@attrs.define(eq=False)
+class TracedCall:
+    """One call. Entries are referred to by their index in the trace."""
+
+    method: str
+    arguments: str
+    destination: str
+    """The node to which the first attempt went; empty if there is none."""
+    steps: dict[int, TraceEntry] = attrs.field(factory=dict)
+    repetitions: list[TracedCall] = attrs.field(factory=list)
+    """The later calls that are folded into this call; see :func:`folded`."""
+    overlaps: TracedCall | None = None
+    """A call of the same method whose handler was still running on the same node when this handler started."""
+
+    def indices(self, *words: str) -> list[int]:
+        """Return the indices of the steps that begin with one of these words."""
+        return [index for index, step in self.steps.items() if step.word in words]
+
+    def step(self, *words: str) -> TraceEntry | None:
+        """Return the last step that begins with one of these words."""
+        indices = self.indices(*words)
+        return self.steps[indices[-1]] if indices else None
+
+    @property
+    def sent(self) -> int:
+        """The index of the first step."""
+        return next(iter(self.steps))
+
+    @cached_property
+    def starts(self) -> list[int]:
+        """The indices at which handlers start."""
+        return self.indices("serves", "runs")
+
+    @property
+    def index(self) -> int:
+        """The index at which the call takes effect: the start of its first handler, or else its first step."""
+        return self.starts[0] if self.starts else self.sent
+
+    @property
+    def at(self) -> float:
+        return self.steps[self.index].at
+
+    @property
+    def server(self) -> str:
+        return self.steps[self.index].node if self.starts else self.destination
+
+    @property
+    def caller(self) -> str:
+        """The node that made the call; empty for a periodic method."""
+        first = self.steps[self.sent]
+        return first.node if first.word in ("calls", "finds") else ""
+
+    @property
+    def fits_one_line(self) -> bool:
+        """Whether the call has at most one handler, and no attempt on another node."""
+        destinations = {self.steps[index].what.rpartition(" ")[2] for index in self.indices("calls")}
+        return len(self.starts) <= 1 and len(destinations) <= 1
+
+    @cached_property
+    def outcome(self) -> str:
+        """How the handler has ended: with its result, with an error, or not at all. Empty without a handler."""
+        if not self.starts:
+            return ""
+        text = f"{self.method}({self.arguments})"
+        end = self.step("returns", "answers", "cancels")
+        if end is None:
+            return UNFINISHED
+        if end.word == "returns":
+            return end.what.removeprefix("returns ").removesuffix(f" from {text}")
+        return "cancelled" if end.word == "cancels" else end.what.removeprefix(f"answers {text} with ")
+
+    @cached_property
+    def failure(self) -> str:
+        """The class of the error that the caller has got in the end; empty if there is none."""
+        end = self.step("fails", "gets")
+        if end is None or end.word == "gets":
+            return ""
+        return end.what.removeprefix(f"fails {self.method}({self.arguments}): ").partition(":")[0]
+
+    @property
+    def is_late(self) -> bool:
+        """Whether a handler started after the caller had given its attempt up."""
+        ends = self.indices("calls", "fails")
+        return bool(self.starts and ends) and self.steps[ends[-1]].word == "fails" and ends[-1] < self.starts[-1]
+
+    def remarks(self) -> list[str]:
+        """Return what the line of the call says besides its arguments and its outcome."""
+        remarks = []
+        sent_at = self.steps[self.sent].at
+        if self.at - sent_at >= _NOTABLE_SECONDS:
+            remarks.append(f"sent at {sent_at:.4f}")
+        if self.overlaps is not None:
+            remarks.append(f"starts while #{self.overlaps.steps[self.overlaps.sent].cause} still runs")
+        end = self.step("returns", "answers", "cancels")
+        if end is not None and end.at - self.at >= _NOTABLE_SECONDS:
+            remarks.append(f"ends at {end.at:.4f}")
+        if not self.starts:
+            remarks.append("not served")
+
+        answer = self.step("fails", "gets")
+        if answer is None:
+            if self.caller and end is not None:
+                remarks.append(f"{self.caller} gets no answer")
+        elif self.failure and not self.outcome.startswith(self.failure):
+            remarks.append(f"{self.caller} gets {self.failure} at {answer.at:.4f}")
+        elif end is not None and answer.at - end.at >= _NOTABLE_SECONDS:
+            remarks.append(f"{self.caller} gets it at {answer.at:.4f}")
+        if self.repetitions:
+            remarks.append(f"{len(self.repetitions) + 1} times until {self.repetitions[-1].at:.4f}")
+        return remarks
+
+
+def traced_calls(entries: Sequence[TraceEntry]) -> list[TracedCall]:
+    """Return the calls of a trace, in the order in which they take effect."""
+    calls: dict[int, TracedCall] = {}
+    running: dict[str, dict[TracedCall, None]] = {}  # The calls whose handlers run, by node.
+    for index, entry in enumerate(entries):
+        if entry.kind == "fault" and entry.what in _ENDS_OF_PROCESS:
+            running.pop(entry.node, None)
+        if entry.kind != "call":
+            continue
+        word = entry.word
+        call = calls.get(entry.cause)
+        if call is None:
+            found = _CALL.search(entry.what) if word in ("calls", "finds", "serves", "runs") else None
+            if found is None:
+                continue  # The trace has discarded the beginning of this call.
+            call = calls[entry.cause] = TracedCall(found[1], found[2], found[3] or "")
+        call.steps[index] = entry
+        handlers = running.setdefault(entry.node, {})
+        if word == "serves":
+            latest = next(reversed(handlers), None)
+            if latest is not None and latest is not call and latest.method == call.method:
+                call.overlaps = latest
+            handlers[call] = None
+        elif word in ("returns", "answers", "cancels"):
+            handlers.pop(call, None)
+    _forget_usual_overlaps(calls.values())
+    return sorted(calls.values(), key=lambda call: call.index)
+
+
+def _forget_usual_overlaps(calls: Collection[TracedCall]) -> None:
+    """Keep ``overlaps`` only where it is news: the method rarely runs concurrently, and both handlers have returned."""
+    n_calls = Counter(call.method for call in calls)
+    n_overlapping = Counter(call.method for call in calls if call.overlaps is not None)
+    for call in calls:
+        if call.overlaps is not None:
+            is_usual = n_overlapping[call.method] > _RARE * n_calls[call.method]
+            if is_usual or call.step("returns") is None or call.overlaps.step("returns") is None:
+                call.overlaps = None
+
+
+def folded(calls: Iterable[TracedCall], entries: Sequence[TraceEntry]) -> list[TracedCall]:
+    """Fold the calls that only repeat an earlier call, such as heartbeats, into that call. Return the other calls.
+
+    A repetition has the same caller, server, arguments and outcome. Nothing new may have happened to the server in
+    between, because the same answer after a write or a restart is a fact of its own.
+    """
+    faults = [(index, entry.node) for index, entry in enumerate(entries) if entry.kind == "fault"]
+    faults.reverse()
+    known: set[Hashable] = set()
+    recent: dict[str, dict[Hashable, TracedCall]] = {}  # By server: the calls since the last new thing.
+    kept = []
+    for call in calls:
+        while faults and faults[-1][0] < call.index:
+            recent.pop(faults.pop()[1], None)
+        content = (call.caller, call.server, call.method, call.arguments, call.outcome, call.failure)
+        if content not in known and call.starts:
+            recent.pop(call.server, None)
+        known.add(content)
+        is_plain = call.fits_one_line and not call.is_late and call.overlaps is None
+        first = recent.setdefault(call.server, {}).setdefault(content, call) if is_plain else call
+        if first is call:
+            kept.append(call)
+        else:
+            first.repetitions.append(call)
+    return kept
