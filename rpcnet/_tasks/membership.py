@@ -615,7 +615,8 @@ class MembershipTask:
     async def _sync(self, effect: OpenSync) -> None:
         """Run a *sync*: compare all records with another node's, to repair what gossip has missed (anti-entropy)."""
         exchange = self._swim.exchange()
-        request: bytes | None = exchange.start(trio.current_time())
+        began_at = trio.current_time()
+        request: bytes | None = exchange.start(began_at)
         # The address may belong to another cluster by now, which the first reply shows. `accepts` checks that reply.
         accepts: Accepts | None = partial(self._swim.recognizes, effect.address)
         while request is not None:
@@ -625,6 +626,7 @@ class MembershipTask:
             self._clear_caches_at = now + _CACHE_FOR
             request = exchange.handle(reply, now)  # None after the last round trip.
             self._perform(self._swim.receive(exchange.records, now, effect.address))
+        self._watch.machine.note_exchange(began_at)
 
     async def _fetch(self, effect: FetchMetadata) -> None:
         """Fetch tags and services that are too large for gossip. The machine is also told if that fails."""

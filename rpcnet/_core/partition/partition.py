@@ -401,6 +401,15 @@ class PartitionMachine:
         self._renewal.outbox = []
         return messages
 
+    def take_exchange(self) -> str | None:
+        """Return the id of a member with which membership should exchange tables now, if there is one."""
+        return None if self._roll_call is None else self._roll_call.take_exchange()
+
+    def note_exchange(self, began_at: float) -> None:
+        """Record that membership has completed an exchange of tables. The next input draws the conclusions."""
+        if self._roll_call is not None:
+            self._roll_call.note_exchange(began_at)
+
     @property
     def wants_lease(self) -> bool:
         """Whether :meth:`lease` should be called, now and regularly, with whether this side holds the lease."""
@@ -668,7 +677,7 @@ class PartitionMachine:
             self._restart_clock(now)
             events.append(self._suspicion(now, cause))
 
-        if self._roll_call is not None and self._roll_call.is_complete:
+        if self._roll_call is not None and self._roll_call.is_complete(now):
             self._end_isolation(now)
 
         # Decide whether this node is halted: because it follows others, and then because of its own count.

@@ -27,7 +27,7 @@ The rules of the protocol:
 * A writable node only asks if it might not notice a partition in time, as when its event loop keeps stalling. Such a
   node lets an old generation expire only after a majority of that generation has answered. An answer may include a
   *tally*: the answers that its sender has collected itself (``confirmations.py``).
-* A node that was cut off asks all members once, only to learn that it reaches them (``roll_call.py``).
+* A node that was cut off asks all members, only to learn that it reaches them (``roll_call.py``).
 * A halted node ignores a very late answer. A shorter delay is safe, because it only makes the sender's voters seem
   newer than they are. At worst, the asker wrongly takes its own voters for outdated, and halts.
 

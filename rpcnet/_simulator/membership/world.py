@@ -743,6 +743,7 @@ class Streams:
         swim = host.machines.swim
         exchange = swim.exchange()  # The asking side of the protocol: it turns each reply into the next request.
         is_recognized = False
+        began_at = self._world.now
 
         def take(reply: bytes, now: float) -> bytes | None:
             nonlocal is_recognized
@@ -753,9 +754,11 @@ class Streams:
             request = exchange.handle(reply, now)
             # `exchange.records` has the peer's records from this reply.
             self._world.perform(host, swim.receive(exchange.records, now, address))
+            if request is None:
+                host.machines.partition.note_exchange(began_at)
             return request
 
-        self._run_exchange(host, address, ("sync", address), exchange.start(self._world.now), take=take)
+        self._run_exchange(host, address, ("sync", address), exchange.start(began_at), take=take)
 
     # --- joining
 

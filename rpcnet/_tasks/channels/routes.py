@@ -21,7 +21,7 @@ from typing import Any
 
 from rpcnet._core.membership.members import NO_VITALS, RENEWING_EPOCH, TALLYING_EPOCH
 from rpcnet._core.membership.roster import Roster
-from rpcnet._core.membership.swim import Effect, Emit, SendDatagram, SwimMachine
+from rpcnet._core.membership.swim import Effect, Emit, OpenSync, SendDatagram, SwimMachine
 from rpcnet._core.partition.lease_prover import LeaseProver
 from rpcnet._core.partition.partition import PartitionMachine, PartitionSnapshot
 from rpcnet._core.partition.proof_messages import AskProof, ProofAnswer, encode_proof_message
@@ -160,8 +160,8 @@ def announce_halt(
 ) -> list[Effect]:
     """Return the effects that carry the output of the partition machine to other nodes.
 
-    These are the news that this node has stopped or resumed being writable, and the messages about standings and proofs
-    that wait to be sent.
+    These are the news that this node has stopped or resumed being writable, the messages about standings and proofs
+    that wait to be sent, and the exchange of member tables that follows an isolation.
 
     Args:
         machine: the membership machine, which gossips this node's vitals.
@@ -178,6 +178,10 @@ def announce_halt(
         # Standings travel as user data of the membership protocol. The None is the address to use if the receiver is
         # not a known member: there is no such address here.
         effects += machine.send_user(node_id, None, [_encode_for(machine, node_id, message)], now)
+    partner_id = partition.take_exchange()
+    partner = None if partner_id is None else machine.roster.get(partner_id)
+    if partner is not None:
+        effects.append(OpenSync(partner.record.address))
     if partition.prover is not None:
         effects += prover_datagrams(machine, partition.prover)
     return effects

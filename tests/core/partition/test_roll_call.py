@@ -31,7 +31,9 @@ def isolate(node):
     node.hear(IsolationEnded(node.now - 2, at=node.now))
 
 
-def answer(node, senders, asked_at=None):
+def answer(node, senders, asked_at=None, *, has_exchanged=True):
+    if has_exchanged:
+        node.machine.note_exchange(node.now)
     for sender in senders:
         node.machine.hear(Standing(sender, node.now if asked_at is None else asked_at, age=math.inf), node.now)
 
@@ -87,6 +89,48 @@ def test_answers_do_not_end_an_isolation_that_the_detector_still_reports():
     assert not node.writable
 
 
+def test_the_node_first_exchanges_tables_with_a_member_that_has_answered():
+    node = after_isolation()
+    node.machine.note_exchange(node.now - 0.1)
+    node.passes(0)
+    assert node.machine.take_exchange() is None
+    answer(node, "dbce", has_exchanged=False)
+    for _ in range(2):  # The first exchange fails.
+        node.passes(0.5)
+        assert [node.machine.take_exchange(), node.machine.take_exchange()] == ["d", None]
+    assert not node.writable
+    node.machine.note_exchange(node.now)
+    node.passes(0.5)
+    assert node.writable
+    node.machine.note_exchange(node.now)
+    assert node.machine.take_exchange() is None
+
+
+def test_answers_that_have_waited_during_a_pause_do_not_count():
+    node = after_isolation()
+    asked_at = node.now
+    node.now += 3
+    answer(node, "bcde", asked_at)
+    assert not node.writable
+
+
+def test_the_answers_of_two_sides_do_not_add_up():
+    node = after_isolation(strategy=StaticQuorum(3))
+    answer(node, "bc")
+    assert set(asked(node, 3)) == set("bcde")
+    answer(node, "de")
+    assert not node.writable
+
+
+def test_a_suspect_must_refute_first():
+    node = after_isolation()
+    node.suspects("e", seconds=0)
+    answer(node, "bcde")
+    assert not node.writable
+    node.recovers("e")
+    assert node.writable
+
+
 def test_a_member_that_has_joined_meanwhile_must_answer_too():
     node = after_isolation()
     answer(node, "f")  # It is not a member yet.
@@ -101,7 +145,7 @@ def test_the_roll_call_waits_while_a_voter_is_lost():
     node = after_isolation(strategy=StaticQuorum(3))
     answer(node, "e")
     node.fails("e")
-    assert asked(node, 2) == []
+    assert asked(node, 1) == []
     answer(node, "bcd")
     assert not node.writable
     node.recovers("e")
@@ -115,10 +159,14 @@ def test_a_node_whose_members_have_all_left_needs_an_answer_or_the_full_wait():
     assert not node.writable
 
 
-def test_a_round_asks_sixteen_members():
-    node = after_isolation([f"n{number}" for number in range(20)], StaticQuorum(11))
+def test_a_very_large_cluster_has_no_roll_call():
+    assert asked(after_isolation([f"n{number}" for number in range(256)], StaticQuorum(129)), 1) == []
+
+
+def test_a_round_asks_the_sixteen_members_whose_ids_follow_the_own_id():
+    node = after_isolation("ABCDEFGHIJbcdefghijk", StaticQuorum(11))
     first_round = asked(node)
-    assert len(first_round) == 16
+    assert first_round == list("bcdefghijkABCDEF")
     answer(node, first_round)
     answer(node, asked(node, 0.5))
     assert node.writable

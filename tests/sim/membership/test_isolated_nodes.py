@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import pytest
 import trio
 from _observations import one_cluster, subjects
@@ -80,3 +82,51 @@ def test_short_cuts_of_one_node_after_another_only_halt_each_node_briefly(strate
             assert all(node.node.membership.writable for node in nodes)
 
     run(scenario)
+
+
+@rpcnet.service
+class Chores:
+    def __init__(self, runs):
+        self.runs = runs
+
+    @rpcnet.periodic(every=0.5)
+    async def sweep(self) -> None:
+        self.runs.append(rpcnet.current_node().name)
+
+    @rpcnet.rpc(idempotent=True)
+    async def ping(self) -> None: ...
+
+
+async def keep_calling(caller, callee):
+    while True:
+        with contextlib.suppress(rpcnet.RpcNetError):
+            await caller.node.stub(Chores, node=callee.name, timeout=1).ping()
+        await trio.sleep(0.2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_a_node_that_continues_after_a_cut_knows_who_has_taken_over_its_periodic_method(seed) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        runs = []
+        nodes = await cluster.start(5, services=lambda _: [Chores(runs)])
+        first, successor, *others = nodes
+        await cluster.converged()
+        for node in nodes:
+            node.node.health.set_ready(False)
+        await trio.sleep(12)
+        assert runs[-1] == first.name
+        async with trio.open_nursery() as nursery, first.node.events(rpcnet.SelfIsolated) as events:
+            nursery.start_soon(keep_calling, others[0], first)
+            cluster.partition(first, [successor, *others])
+            successor.node.health.set_ready(True)  # The gossip about this ends during the cut.
+            await anext(events)
+            await trio.sleep(0.5)
+            cluster.repair()
+            runs.clear()
+            await trio.sleep(10)
+            nursery.cancel_scope.cancel()
+        assert first.node.membership.writable
+        assert set(runs) == {successor.name}
+
+    run(scenario, seed=seed)
