@@ -166,9 +166,8 @@ def connect(
     ``config.connect_timeout`` seconds. If a host name has several addresses, the first one that answers is used.
     Leaving closes the connection without waiting.
 
-    A DNS lookup has 40 seconds of its own, unless ``config.connect_timeout`` is below its default. While DNS is slow or
-    down, the client reconnects to the last known address as a last resort.
-    To wait for a server that starts later, or whose name does not resolve yet, raise ``config.connect_timeout``.
+    A DNS lookup has 40 seconds of its own, unless ``config.connect_timeout`` is below its default. If DNS is down, the
+    last known address is used. To wait for a server or a name that appears later, raise ``config.connect_timeout``.
 
     An idle connection is closed after ``config.idle_timeout``. A connection with waiting calls is abandoned if the
     server is silent for ``config.silence_timeout``. The next call reconnects immediately; after a failed attempt, it

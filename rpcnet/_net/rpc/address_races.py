@@ -21,16 +21,34 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import Generic, Protocol, TypeVar
 
 import attrs
 import trio
 
-if TYPE_CHECKING:
-    from .dialling import DialledSession
-
 _HEAD_START = 1.0
 """Seconds before the next address is tried. A handshake has sent its first packet three times by then."""
+
+
+class Handshake(Protocol):
+    """What a race needs of a ``DialledSession`` (``dialling.py``)."""
+
+    dialled_at: float
+    has_failed: bool
+
+    @property
+    def is_answered(self) -> bool: ...
+
+    @property
+    def was_open(self) -> bool: ...
+
+    @property
+    def is_closed(self) -> bool: ...
+
+    def abandon(self, why: str) -> None: ...
+
+
+H = TypeVar("H", bound=Handshake)
 
 
 @attrs.define(eq=False)
@@ -41,10 +59,10 @@ class _Race:
     """The IP addresses without a handshake, the next one first."""
     next_at: float
     """When the next rival starts; infinity if no address is left."""
-    rivals: list[DialledSession] = attrs.field(factory=list)
+    rivals: list[Handshake] = attrs.field(factory=list)
 
 
-class AddressRaces:
+class AddressRaces(Generic[H]):
     """The dials of one port that have further addresses to try; serve them with :meth:`run`.
 
     Args:
@@ -53,22 +71,20 @@ class AddressRaces:
             None if there is no route to it.
     """
 
-    def __init__(
-        self, connect_timeout: float, start_rival: Callable[[DialledSession, str], DialledSession | None]
-    ) -> None:
+    def __init__(self, connect_timeout: float, start_rival: Callable[[H, str], H | None]) -> None:
         self._head_start = min(_HEAD_START, connect_timeout / 2)
         self._start_rival = start_rival
-        self._races: dict[DialledSession, _Race] = {}
+        self._races: dict[H, _Race] = {}
         """The race of each first handshake."""
         self._timer = trio.CancelScope()
 
-    def begin(self, first: DialledSession, other_ips: Sequence[str]) -> None:
+    def begin(self, first: H, other_ips: Sequence[str]) -> None:
         """Schedule the rivals of a handshake that has just started."""
         if other_ips:
             self._races[first] = _Race(list(other_ips), first.dialled_at + self._head_start)
             self._set_timer()
 
-    def end(self, first: DialledSession) -> None:
+    def end(self, first: H) -> None:
         """Abandon the unfinished rivals of a handshake that has opened or ended."""
         race = self._races.pop(first, None)
         if race is None:
@@ -89,9 +105,10 @@ class AddressRaces:
                 if race.next_at <= now and first in self._races:  # Starting a rival can end other handshakes.
                     self._advance(first, race, now)
 
-    def _advance(self, first: DialledSession, race: _Race, now: float) -> None:
+    def _advance(self, first: H, race: _Race, now: float) -> None:
         """Try the next address of a race, unless a server is answering."""
-        is_answering = any(session.is_answered and not session.is_closed for session in (first, *race.rivals))
+        handshakes: list[Handshake] = [first, *race.rivals]
+        is_answering = any(handshake.is_answered and not handshake.is_closed for handshake in handshakes)
         if not (is_answering or first.has_failed):
             rival = self._start_rival(first, race.untried.pop(0))
             if rival is not None:
