@@ -35,6 +35,7 @@ from rpcnet._core.schemas.compatibility import changes
 from rpcnet._core.schemas.contracts import schema_hash
 from rpcnet._core.schemas.schema import describe_method, describe_type, read_description
 from rpcnet._core.schemas.wire_forms import Side
+from rpcnet._json.bodies import embed
 from rpcnet._types.annotations import check_annotation
 from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet.service import MethodDefinition, Parameter, Shape
@@ -503,3 +504,9 @@ def test_all_of_this_holds_with_the_python_backend_of_protobuf():
     environment = os.environ | {"PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout
+
+
+def test_only_json_for_a_method_with_messages_is_bulky_at_a_small_size(codec_of):
+    body = embed(b" " * 9_000)
+    assert codec_of(list[Product]).are_arguments_bulky(body)
+    assert not codec_of(list[str]).are_arguments_bulky(body)
