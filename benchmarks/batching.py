@@ -6,6 +6,7 @@ time in both cases, as on one GPU. The two take turns, and every result is check
 
 from __future__ import annotations
 
+import argparse
 import os
 import secrets
 import statistics
@@ -21,7 +22,6 @@ import trio
 import rpcnet
 
 COST = 0.01
-ROUNDS, SECONDS = 3, 1.5
 
 
 @rpcnet.service
@@ -47,12 +47,12 @@ class Device:
         return [2 * one for one in number]
 
 
-async def measure(method: Callable[[int], Awaitable[int]], callers: int) -> tuple[float, float]:
+async def measure(method: Callable[[int], Awaitable[int]], callers: int, seconds: float) -> tuple[float, float]:
     """Return the calls per second, and the median milliseconds of a call."""
     begun, durations = time.perf_counter(), list[float]()
 
     async def call_repeatedly(number: int) -> None:
-        while (start := time.perf_counter()) < begun + SECONDS:
+        while (start := time.perf_counter()) < begun + seconds:
             with trio.fail_after(30):
                 assert await method(number) == 2 * number
             durations.append(time.perf_counter() - start)
@@ -63,24 +63,30 @@ async def measure(method: Callable[[int], Awaitable[int]], callers: int) -> tupl
     return len(durations) / (time.perf_counter() - begun), 1000 * statistics.median(durations)
 
 
-async def compare(address: str) -> None:
+async def compare(address: str, rounds: int, seconds: float) -> None:
     print("| callers | calls per second | batched | median ms | batched |\n| --- | --- | --- | --- | --- |")
     async with rpcnet.connect(address) as connection:
         device = connection.stub(Device)
         for callers in (1, 64):
-            rounds = [[await measure(one, callers) for one in (device.alone, device.batched)] for _ in range(ROUNDS)]
+            methods = (device.alone, device.batched)
+            results = [[await measure(method, callers, seconds) for method in methods] for _ in range(rounds)]
             rates, times = (
-                [statistics.median(each[way][index] for each in rounds) for way in (0, 1)] for index in (0, 1)
+                [statistics.median(each[way][index] for each in results) for way in (0, 1)] for index in (0, 1)
             )
             print(f"| {callers} | {rates[0]:,.0f} | {rates[1]:,.0f} | {times[0]:.1f} | {times[1]:.1f} |")
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=1.5, help="of each measurement")
+    options = parser.parse_args()
     os.environ["RPCNET_SECRET"] = secrets.token_urlsafe(32)
     command = [sys.executable, "-m", "rpcnet", "run", "batching:Device", "--bind", "127.0.0.1:0"]
     with subprocess.Popen(command, cwd=Path(__file__).parent, stdout=subprocess.PIPE, text=True) as server:
         try:
-            trio.run(compare, server.stdout.readline().split()[-1] if server.stdout else "")
+            address = server.stdout.readline().split()[-1] if server.stdout else ""
+            trio.run(compare, address, options.rounds, options.seconds)
         finally:
             server.terminate()
 

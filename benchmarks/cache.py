@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import math
 import os
 import platform
 import re
 import secrets
 import shutil
 import signal
+import socket
 import statistics
 import subprocess
 import sys
@@ -71,12 +73,22 @@ class Server:
         return sum(int(user) + int(system) for *_, user, system in (each[:13] for each in fields)) / _TICK
 
 
+def is_listening(port: int) -> bool:
+    with socket.socket() as client:
+        return client.connect_ex(("127.0.0.1", port)) == 0
+
+
 @contextmanager
 def memcached() -> Iterator[Server]:
-    """Run a memcached."""
-    port = 21211
+    """Run a memcached on a free port."""
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
     process = subprocess.Popen(["memcached", "-u", "nobody", "-l", "127.0.0.1", "-p", str(port), "-U", "0"])
     try:
+        while not is_listening(port):  # it prints nothing when it is ready
+            if process.poll() is not None:
+                sys.exit(f"memcached has ended with {process.returncode}")
+            time.sleep(0.05)
         yield Server("memcached", port, (process.pid,))
     finally:
         process.kill()
@@ -109,6 +121,7 @@ def cluster(nodes: int) -> Iterator[Server]:
 async def measure(server: Server, work: Work, seconds: float) -> tuple[float, float]:
     """Return operations per second, and the servers' processor time per operation in microseconds."""
     done = 0
+    has_answered = trio.Event()
 
     async def ask(number: int) -> None:
         nonlocal done
@@ -120,13 +133,17 @@ async def measure(server: Server, work: Work, seconds: float) -> tuple[float, fl
                     answer += await stream.receive_some()
                 assert answer.count(VALUE) == work.keys or work.name == "set"
                 done += 1
+                has_answered.set()
 
     before = server.processor_seconds()
     begun = time.perf_counter()
-    with trio.move_on_after(seconds):
-        async with trio.open_nursery() as nursery:
-            for number in range(CONNECTIONS):
-                nursery.start_soon(ask, number)
+    async with trio.open_nursery() as nursery:
+        for number in range(CONNECTIONS):
+            nursery.start_soon(ask, number)
+        await trio.sleep(seconds)
+        with trio.fail_after(60):
+            await has_answered.wait()  # on a busy machine, a short measurement may have no answer yet
+        nursery.cancel_scope.cancel()
     elapsed, used = time.perf_counter() - begun, server.processor_seconds() - before
     return done / elapsed, used / done * 1e6
 
@@ -151,7 +168,6 @@ def main() -> None:
         sys.exit("memcached is not installed: apt-get install memcached")
     with ExitStack() as stack:
         servers = [stack.enter_context(each) for each in (cluster(1), cluster(3), memcached())]
-        time.sleep(1)  # memcached prints nothing when it is ready
         for server in servers:
             trio.run(fill, server)
         load = os.getloadavg()[0]
@@ -164,7 +180,8 @@ def main() -> None:
             rates = [statistics.median(each[number][0] for each in rounds) for number in range(len(servers))]
             costs = [statistics.median(each[number][1] for each in rounds) for number in range(len(servers))]
             for server, rate, cost in zip(servers, rates, costs, strict=True):
-                ratios = f"{rates[-1] / rate:13.1f}x{cost:13.0f}{cost / costs[-1]:13.1f}x"
+                cost_ratio = cost / costs[-1] if costs[-1] else math.nan  # memcached may use less than one tick
+                ratios = f"{rates[-1] / rate:13.1f}x{cost:13.0f}{cost_ratio:13.1f}x"
                 print(f"{work.name:18}{server.name:12}{rate:12.0f}{ratios}")
 
 

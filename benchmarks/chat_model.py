@@ -6,6 +6,7 @@ text of about 400 tokens. Conversations with and without the key take turns. The
 
 from __future__ import annotations
 
+import argparse
 import os
 import re
 import secrets
@@ -25,8 +26,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 from examples.chat_model.chat import MODELS, Chat, Message, Token  # noqa: E402 - needs the path
 
-CONVERSATIONS, TURNS, PROCESSES = 4, 4, 4
-TEXT = " ".join(f"Shelf {number} has {number * 7 % 23} boxes of tea." for number in range(32))
+NODES, TURNS = 2, 4
 
 
 @rpcnet.service
@@ -39,9 +39,9 @@ class Compared(Chat):
 
 
 @contextmanager
-def node(*arguments: str) -> Iterator[str]:
+def node(workers: int, *arguments: str) -> Iterator[str]:
     """Start a node, and yield its address."""
-    command = [sys.executable, "-m", "rpcnet", "run", "benchmarks.chat_model:Compared", "--workers", "2"]
+    command = [sys.executable, "-m", "rpcnet", "run", "benchmarks.chat_model:Compared", "--workers", str(workers)]
     command += ["--bind", "127.0.0.1:0", *arguments]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -61,20 +61,26 @@ def turn(method: Any, conversation: str, messages: list[Message]) -> tuple[float
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--conversations", type=int, default=4, help="with the key, and as many without it")
+    parser.add_argument("--sentences", type=int, default=32, help="of the text with which a conversation begins")
+    parser.add_argument("--workers", type=int, default=2, help="worker processes of each node")
+    options = parser.parse_args()
+    text = " ".join(f"Shelf {number} has {number * 7 % 23} boxes of tea." for number in range(options.sentences))
     os.environ["RPCNET_SECRET"] = secrets.token_urlsafe(32)
     with ExitStack() as stack:
-        seed = stack.enter_context(node())
-        stack.enter_context(node("--seed", seed))
+        seed = stack.enter_context(node(options.workers))
+        stack.enter_context(node(options.workers, "--seed", seed))
         chat = stack.enter_context(rpcnet.ext.sync.connect_cluster([seed])).stub(Compared, wait_for_worker=60)
         loaded: set[int] = set()
-        while len(loaded) < PROCESSES:
+        while len(loaded) < NODES * options.workers:
             loaded.add(turn(chat.reply, secrets.token_hex(), [Message("user", "Hello")])[1].process)
 
         methods = {"with the key": chat.reply, "without": chat.reply_anywhere}
         turns: dict[str, list[tuple[float, Token]]] = {name: [] for name in methods}
-        for _ in range(CONVERSATIONS):
+        for _ in range(options.conversations):
             for name, method in methods.items():
-                conversation, messages = secrets.token_hex(), [Message("user", f"{TEXT} Which shelf is empty?")]
+                conversation, messages = secrets.token_hex(), [Message("user", f"{text} Which shelf is empty?")]
                 turn(method, conversation, messages)
                 for number in range(1, TURNS):
                     messages.append(Message("user", f"How many boxes are on shelf {number}?"))

@@ -7,6 +7,7 @@ every vector. The servers take turns, and the table has medians over the rounds.
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import json
 import os
@@ -35,7 +36,7 @@ sys.path.insert(0, str(ROOT))
 from examples.embeddings.embedder import Embedder  # noqa: E402
 from examples.embeddings.model import Model  # noqa: E402
 
-ROUNDS, SECONDS, CALLERS = 3, 2.0, (1, 32)
+CALLERS = (1, 32)
 WORDS = re.findall(r"[a-z]+", (ROOT / "LICENSE-MIT").read_text(encoding="utf-8"))
 Embed = Callable[[str], Awaitable[Any]]
 Connect = Callable[[], AbstractAsyncContextManager[Embed]]
@@ -90,13 +91,13 @@ async def wait_ready(connect: Connect) -> None:
                 return
 
 
-async def measure(connect: Connect, callers: int, vectors: dict[str, Any]) -> tuple[float, float]:
+async def measure(connect: Connect, callers: int, vectors: dict[str, Any], seconds: float) -> tuple[float, float]:
     """Return the texts per second, and the p99 in milliseconds."""
     begun, durations = time.perf_counter(), list[float]()
 
     async def call_repeatedly(rng: Random) -> None:
         async with connect() as embed:
-            while (start := time.perf_counter()) < begun + SECONDS:
+            while (start := time.perf_counter()) < begun + seconds or len(durations) < 2:  # a quantile needs two
                 text = rng.choice(texts)
                 vector = await embed(text)
                 durations.append(time.perf_counter() - start)
@@ -107,10 +108,11 @@ async def measure(connect: Connect, callers: int, vectors: dict[str, Any]) -> tu
     return len(durations) / (time.perf_counter() - begun), 1000 * statistics.quantiles(durations, n=100)[-1]
 
 
-async def compare(seed: str, ports: dict[str, int], litserve: int) -> None:
+async def compare(seed: str, ports: dict[str, int], litserve: int | None, options: argparse.Namespace) -> None:
     async def turn(name: str, callers: int) -> tuple[float, float]:
-        os.killpg(litserve, signal.SIGCONT if name == "LitServe" else signal.SIGSTOP)  # it polls while it is idle
-        return await measure(ways[name], callers, vectors)
+        if litserve is not None:  # it polls while it is idle
+            os.killpg(litserve, signal.SIGCONT if name == "LitServe" else signal.SIGSTOP)
+        return await measure(ways[name], callers, vectors, options.seconds)
 
     rng = Random(0)
     texts = [" ".join(rng.choices(WORDS, k=rng.randint(8, 24))) for _ in range(100)]
@@ -122,7 +124,7 @@ async def compare(seed: str, ports: dict[str, int], litserve: int) -> None:
         ways = {"rpcnet, from asyncio": partial(nullcontext, cluster.stub(Embedder).embed), **ways}
         cells: dict[str, list[str]] = {name: [] for name in ways}
         for callers in CALLERS:
-            rounds = [{name: await turn(name, callers) for name in ways} for _ in range(ROUNDS)]
+            rounds = [{name: await turn(name, callers) for name in ways} for _ in range(options.rounds)]
             for name, row in cells.items():
                 row += [f"{statistics.median(each[name][index] for each in rounds):,.0f}" for index in (0, 1)]
     print("| server |", *(f"texts/s, {callers} in flight | p99 ms |" for callers in CALLERS))
@@ -132,6 +134,11 @@ async def compare(seed: str, ports: dict[str, int], litserve: int) -> None:
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=2.0, help="of each measurement")
+    parser.add_argument("--no-litserve", action="store_true", help="leave out LitServe, which no extra installs")
+    options = parser.parse_args()
     os.environ["RPCNET_SECRET"] = secrets.token_urlsafe(32)
     seed, gateway, fastapi, litserve = (
         f"127.0.0.1:{free_port(socket.SOCK_DGRAM)}",
@@ -142,17 +149,21 @@ def main() -> None:
     commands = [
         ("-m", "rpcnet", "run", "examples.embeddings.embedder:Embedder", "--workers", "2", "--bind", seed),
         ("-m", "rpcnet", "gateway", "--expose", "Embedder", "--seed", seed, "--bind", f"127.0.0.1:{gateway}"),
-        ("benchmarks/peers/embedding_peers.py", "fastapi", str(fastapi)),
-        ("benchmarks/peers/embedding_peers.py", "litserve", str(litserve)),
+        ("benchmarks/peers/embedding_fastapi.py", str(fastapi)),
     ]
     with ExitStack() as stack:
-        groups = [stack.enter_context(running(*commands[0]))]
+        stack.enter_context(running(*commands[0]))
         ready = [sys.executable, "-m", "rpcnet", "ping", "--ready", "--node", seed]
         if not any(subprocess.run(ready, capture_output=True, check=False).returncode == 0 for _ in range(300)):
             sys.exit("the node has not become ready")
-        groups += [stack.enter_context(running(*command)) for command in commands[1:]]  # the gateway needs a node
-        ports = {"`rpcnet gateway`": gateway, "FastAPI": fastapi, "LitServe": litserve}
-        asyncio.run(compare(seed, ports, groups[-1]))
+        for command in commands[1:]:  # the gateway needs a node
+            stack.enter_context(running(*command))
+        ports = {"`rpcnet gateway`": gateway, "FastAPI": fastapi}
+        litserve_group = None
+        if not options.no_litserve:
+            litserve_group = stack.enter_context(running("benchmarks/peers/embedding_litserve.py", str(litserve)))
+            ports["LitServe"] = litserve
+        asyncio.run(compare(seed, ports, litserve_group, options))
 
 
 if __name__ == "__main__":

@@ -45,7 +45,6 @@ function done(summary)
   print(only:get("right"), only:get("wrong") + e.connect + e.read + e.write + e.timeout, summary.duration)
 end
 """
-LINES = 50_000
 
 
 class Item(pydantic.BaseModel):
@@ -163,15 +162,15 @@ def measure(server: Server, script: str, connections: int, seconds: int) -> list
     return [1e6 * right / microseconds, *(1e6 * each / right for each in used)]
 
 
-def measure_streams(server: Server) -> list[float]:
+def measure_streams(server: Server, lines: int) -> list[float]:
     """Return the microseconds of the gateway's processor time for a line of an upload, and for an event."""
     start = processor_seconds(server.pids[0])
-    total = post(f"{server.url}/Shop/count", f"{ITEM}\n" * LINES, "application/x-ndjson")
+    total = post(f"{server.url}/Shop/count", f"{ITEM}\n" * lines, "application/x-ndjson")
     middle = processor_seconds(server.pids[0])
-    events = post(f"{server.url}/Shop/repeat", f'{{"item":{ITEM},"times":{LINES}}}')
-    if json.loads(total) != 3 * LINES or events.count(f"data: {ITEM}\n\n") != LINES:
+    events = post(f"{server.url}/Shop/repeat", f'{{"item":{ITEM},"times":{lines}}}')
+    if json.loads(total) != 3 * lines or events.count(f"data: {ITEM}\n\n") != lines:
         sys.exit("a stream was wrong")
-    return [1e6 * used / LINES for used in (middle - start, processor_seconds(server.pids[0]) - middle)]
+    return [1e6 * used / lines for used in (middle - start, processor_seconds(server.pids[0]) - middle)]
 
 
 def medians(rounds: Sequence[Sequence[float]]) -> list[float]:
@@ -182,6 +181,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=4)
+    parser.add_argument("--lines", type=int, default=50_000, help="of an upload, and events of a stream")
     options = parser.parse_args()
     if shutil.which("wrk") is None:
         sys.exit("wrk is not installed")
@@ -204,7 +204,7 @@ def main() -> None:
             rate, gateway, node, other_rate, other = medians(rounds)
             rates = f"{rate:,.0f} | {other_rate:,.0f} | {rate / other_rate:#.2g}"
             print(f"| {connections} | {rates} | {gateway:.0f} + {node:.0f} | {other:.0f} |", flush=True)
-        line, event = medians([measure_streams(servers[0]) for _ in range(min(options.rounds, 3))])
+        line, event = medians([measure_streams(servers[0], options.lines) for _ in range(min(options.rounds, 3))])
         print(f"\nThe gateway spends {line:.0f} µs on a line of an upload, and {event:.0f} µs on an event.")
 
 

@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks.gateway import post, start_rpcnet
 
-THREADS, WORK, PATIENCE, LEARNING, MIN_GOODPUT = 4, 0.5, 2.0, 8.0, 0.85
+THREADS, WORK, PATIENCE, LEARNING = 4, 0.5, 2.0, 8.0
 CAPACITY = THREADS / WORK
 RATE = 3 * CAPACITY
 REQUEST = b"POST /Slow/work HTTP/1.0\r\nHost: localhost\r\nContent-Type: application/json\r\n\r\n"
@@ -57,7 +57,9 @@ async def load(port: int, seconds: float) -> list[tuple[int | None, float]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=45)
-    seconds = parser.parse_args().seconds
+    parser.add_argument("--min-goodput", type=float, default=0.85, help="as a share of the capacity")
+    options = parser.parse_args()
+    seconds = options.seconds
     with ExitStack() as stack:
         config = Path(stack.enter_context(tempfile.TemporaryDirectory()), "node.toml")
         config.write_text(f"[rpc]\nmax_threads = {THREADS}\n")
@@ -68,9 +70,10 @@ def main() -> None:
     goodput = counts[200] / (CAPACITY * seconds)
     print(f"Of {len(outcomes)} requests, {counts[200]} were answered, {counts[429]} refused, {counts[None]} given up.")
     print(f"The goodput is {100 * goodput:.0f} % of the capacity.")
-    if goodput < MIN_GOODPUT or counts.keys() - {200, 429, None}:
+    if goodput < options.min_goodput or counts.keys() - {200, 429, None}:
         sys.exit(f"the goodput is too low, or a status is wrong: {dict(counts)}")
-    print(f"The median refusal took {1e3 * statistics.median(wait for got, wait in outcomes if got == 429):.1f} ms.")
+    if refusals := [wait for status, wait in outcomes if status == 429]:
+        print(f"The median refusal took {1e3 * statistics.median(refusals):.1f} ms.")
 
 
 if __name__ == "__main__":

@@ -72,7 +72,7 @@ with subprocess.Popen(["ssh", "m1", "echo; wc -c"], stdin=subprocess.PIPE, stdou
     assert int(ssh.stdout.readline()) == {size} * {count}
     print(time.perf_counter() - began, flush=True)
 """
-ARGUMENTS, ARGUMENT_BYTES = 40, 8_000_000
+ARGUMENT_BYTES = 8_000_000
 
 
 def start(launcher: Launcher, laptop: _ssh_lab.Machine, name: str, program: str) -> Child:
@@ -80,11 +80,11 @@ def start(launcher: Launcher, laptop: _ssh_lab.Machine, name: str, program: str)
     return launcher.start(laptop.command(sys.executable, f"run_{name}.py"))
 
 
-def first_result(rounds: int) -> None:
+def first_result(rounds: int, candidates: list[str]) -> None:
     """Print the medians of alternating rounds, after one that fills the caches."""
-    times: dict[str, list[float]] = {name: [] for name in FIRST_RESULT}
+    times: dict[str, list[float]] = {name: [] for name in candidates}
     with _lab.hosts(4) as hosts, _ssh_lab.machines(hosts) as (laptop, *_):
-        for name in [*FIRST_RESULT] * (rounds + 1):
+        for name in candidates * (rounds + 1):
             with Launcher() as launcher:
                 began, child = time.perf_counter(), start(launcher, laptop, name, FIRST_RESULT[name])
                 child.line("42")
@@ -94,19 +94,19 @@ def first_result(rounds: int) -> None:
         print(f"first result on three hosts, {name}: {statistics.median(seconds[1:]):.2f} s")
 
 
-def throughput(rounds: int, buffer_bytes: int) -> None:
+def throughput(rounds: int, buffer_bytes: int, arguments: int) -> None:
     """Print the medians of alternating rounds with large arguments, and with the same bytes through plain ssh."""
     times: dict[str, list[float]] = {"rpcnet": [], "plain ssh": []}
     with _lab.hosts(2) as hosts, _ssh_lab.machines(hosts) as (laptop, m1), Launcher() as launcher:
         m1.limit_buffers(buffer_bytes)
         (batch := start(launcher, laptop, "batch", BATCH)).send([("m1", 2)])
         for _ in range(rounds + 1):
-            batch.send(([0] * ARGUMENTS, ARGUMENT_BYTES, 0))
+            batch.send(([0] * arguments, ARGUMENT_BYTES, 0))
             times["rpcnet"].append(batch.receive())
-            plain = PLAIN_SSH.format(size=ARGUMENT_BYTES, count=ARGUMENTS)
+            plain = PLAIN_SSH.format(size=ARGUMENT_BYTES, count=arguments)
             times["plain ssh"].append(start(launcher, laptop, "plain", plain).receive())
         dropped = _lab.run(*m1.host.prefix, "awk", "NR > 1 { n += $NF } END { print n }", "/proc/net/udp").strip()
-    rates = {name: ARGUMENTS * ARGUMENT_BYTES / statistics.median(each[1:]) / 1e6 for name, each in times.items()}
+    rates = {name: arguments * ARGUMENT_BYTES / statistics.median(each[1:]) / 1e6 for name, each in times.items()}
     for name, rate in rates.items():
         print(f"arguments of 8 MB, {name}: {rate:.0f} MB/s")
     share = rates["rpcnet"] / rates["plain ssh"]
@@ -130,6 +130,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("what", choices=["first", "throughput", "slow"])
     parser.add_argument("--rounds", type=int, default=3, help="for first and throughput")
+    parser.add_argument("--candidates", nargs="+", choices=FIRST_RESULT, default=list(FIRST_RESULT), help="for first")
+    parser.add_argument("--arguments", type=int, default=40, help="how many a round sends, for throughput")
     parser.add_argument(
         "--buffer-bytes", type=int, default=_ssh_lab.USUAL_BUFFER_BYTES, help="the host's rmem_max, for throughput"
     )
@@ -141,9 +143,9 @@ def main() -> None:
     if options.what == "slow":
         slow_link(options.cases)
     elif options.what == "first":
-        first_result(options.rounds)
+        first_result(options.rounds, options.candidates)
     else:
-        throughput(options.rounds, options.buffer_bytes)
+        throughput(options.rounds, options.buffer_bytes, options.arguments)
 
 
 if __name__ == "__main__":

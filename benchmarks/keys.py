@@ -103,7 +103,7 @@ async def served(method: Method, keys: list[list[str]], seconds: float) -> dict[
         while True:
             key, turn = own[turn % len(own)], turn + 1
             process = await method(key)
-            if trio.current_time() > end:
+            if trio.current_time() > end and counts:  # on a busy machine, even the first answer may be late
                 return
             counts[key][process] += 1
 

@@ -155,6 +155,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, default=30.0, help="how long they stay idle")
     parser.add_argument("--settle", type=float, help="seconds before that; default: 70 if undisturbed, otherwise 10")
     parser.add_argument("--kill", type=int, default=5, help="how many are killed at once")
+    parser.add_argument("--no-save", action="store_true", help="write no file into results/")
     given = parser.parse_args()
     if not 1 <= given.kill <= given.nodes - 2:
         parser.error("--kill: must be at least 1, and leave two nodes")
@@ -181,9 +182,10 @@ def main() -> None:
             print(f"{condition.title}: {peer}", file=sys.stderr, flush=True)
             results.append(attrs.asdict(run(given, peer, condition)))
     data = {"machine": machine(), "versions": versions(()), "killed": given.kill, "results": results}
-    RESULTS.mkdir(exist_ok=True)
-    path = RESULTS / f"membership-{time.strftime('%Y%m%d-%H%M%S')}.json"
-    path.write_text(json.dumps(data, indent=2), encoding="utf-8")
+    if not given.no_save:
+        RESULTS.mkdir(exist_ok=True)
+        path = RESULTS / f"membership-{time.strftime('%Y%m%d-%H%M%S')}.json"
+        path.write_text(json.dumps(data, indent=2), encoding="utf-8")
     print(tables(data))
 
 

@@ -81,14 +81,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("case", choices=CASES, help="one file of 2 GB, or 20,000 of 4 kB")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--files", type=int, help="another number of files")
     parser.add_argument("--one-way", action="store_true", help="leave out the way back")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     if reason := _ssh_lab.why_not() or (not shutil.which("rsync") and "needs rsync"):
         sys.exit(f"this benchmark {reason}")
+    count, size = CASES[options.case]
     pairs = defaultdict(list)
     for _ in range(options.rounds):
-        for step, pair in one_round(*CASES[options.case], list(RSYNC)[: 3 - options.one_way]).items():
+        for step, pair in one_round(options.files or count, size, list(RSYNC)[: 3 - options.one_way]).items():
             pairs[step].append(pair)
     for step, each in pairs.items():
         ours, rsync = map(statistics.median, zip(*each, strict=True))

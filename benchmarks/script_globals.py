@@ -34,13 +34,13 @@ CANDIDATES = {
 }
 
 
-def measure(name: str, children: dict[str, Child], rounds: int) -> str:
+def measure(name: str, children: dict[str, Child], rounds: int, tasks: int | None) -> str:
     """Return the row of a script."""
     times = defaultdict(list)
     left_out = ["chunks"] if name == "submit" else []
     for number in range(rounds):
         for candidate in [each for each in children if each not in left_out][:: -1 if number % 2 else 1]:
-            children[candidate].send(name)
+            children[candidate].send([name, tasks])
             elapsed, is_correct = children[candidate].receive()
             if not is_correct:
                 sys.exit(f"the results of {name} with {candidate} are wrong")
@@ -55,6 +55,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="+", choices=SCRIPTS, default=list(SCRIPTS))
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--tasks", type=int, help="run only the first so many tasks of each script")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     print(f"| script | {' | '.join(CANDIDATES.values())} |\n{'| --- ' * (1 + len(CANDIDATES))}|")
@@ -62,11 +63,11 @@ def main() -> None:
         command = [sys.executable, BENCHMARKS / "peers/globals_script.py"]
         children = {each: launcher.start([*command, each], PYTHONDONTWRITEBYTECODE="") for each in CANDIDATES}
         for child in children.values():
-            child.send("cached")
+            child.send(["cached", options.tasks])
         for child in children.values():  # none may still be starting while another is timed
             child.receive()
         for name in options.only:
-            print(measure(name, children, options.rounds), flush=True)
+            print(measure(name, children, options.rounds, options.tasks), flush=True)
         for child in children.values():
             child.process.stdin.close()
             child.process.wait(120)

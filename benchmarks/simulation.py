@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import logging
 import resource
+import statistics
 import sys
 import time
 from functools import partial
@@ -64,17 +65,19 @@ def main() -> None:
     """Run what the command line asks for."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--bounces", type=int, default=0)
+    parser.add_argument("--seeds", type=int, default=7, help="runs, of which the median is shown")
+    options = parser.parse_args()
     logging.disable()
-    if count := parser.parse_args().bounces:
-        run(partial(bounces, count))
+    if options.bounces:
+        run(partial(bounces, options.bounces))
         return
     for method in ("in_trio", "in_thread"):
         seconds = []
-        for seed in range(7):
+        for seed in range(options.seeds):
             begun = time.process_time()
             run(partial(calls, method), seed=seed)
             seconds.append(time.process_time() - begun)
-        print(f"{method}: {sorted(seconds)[3]:.3f} s of CPU time")
+        print(f"{method}: {statistics.median(seconds):.3f} s of CPU time")
 
 
 if __name__ == "__main__":

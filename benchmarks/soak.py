@@ -22,7 +22,7 @@ from collections import Counter
 
 import trio
 from harness.measure import machine
-from harness.windows import Sample, TooFewSamplesError, table
+from harness.windows import Sample, table
 
 # isort: split
 # These are in tests/realnet, which importing ``harness`` adds to the path.
@@ -78,12 +78,12 @@ class Soak:
         await self._stage.ready(*self._living)
         for actor in self._living:
             await self._stage.ask(actor, "load", name="load", tasks=4, deadline=10.0)
-        with trio.move_on_after(self._given.seconds):
-            async with trio.open_nursery() as nursery:
-                for number in range(self._given.churning):
-                    nursery.start_soon(self._come_and_go, number, nodes)
-                nursery.start_soon(self._publish, nodes)
-                await self._sample_for_ever()
+        async with trio.open_nursery() as nursery:
+            for number in range(self._given.churning):
+                nursery.start_soon(self._come_and_go, number, nodes)
+            nursery.start_soon(self._publish, nodes)
+            await self._take_samples()
+            nursery.cancel_scope.cancel()
         for actor in self._living:
             told = await self._stage.ask(actor, "stop load", name="load")
             self.begun += told["begun"]
@@ -116,8 +116,12 @@ class Soak:
             await self._stage.ask(nodes[number % len(nodes)], "publish", event=f"event {number}")
             await trio.sleep(PUBLISH_EVERY)
 
-    async def _sample_for_ever(self) -> None:
-        while True:
+    async def _take_samples(self) -> None:
+        """Sample until the time is up, and until the warm-up and each window have a sample."""
+        end = trio.current_time() + self._given.seconds
+        taken = 0
+        while trio.current_time() < end or taken <= self._given.windows:
+            taken += 1
             for actor in self._living:
                 self.samples.setdefault(actor.name, []).append(await self._sample(actor))
             await trio.sleep(self._given.sample)
@@ -158,11 +162,7 @@ async def measured(given: argparse.Namespace) -> int:
 def main() -> int:
     given = arguments()
     print(f"{machine()}; load {os.getloadavg()[0]:.1f} at the beginning; {given.seconds:.0f} s", flush=True)
-    try:
-        return trio.run(measured, given)
-    except TooFewSamplesError as error:
-        print(f"nothing can be said: {error}")
-        return 1
+    return trio.run(measured, given)
 
 
 if __name__ == "__main__":

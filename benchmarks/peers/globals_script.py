@@ -1,4 +1,7 @@
-"""The six scripts of ``script_globals.py``, on the candidate that the argument names. It runs one for each line."""
+"""The six scripts of ``script_globals.py``, on the candidate that the argument names.
+
+Each line of its input names a script to run, and the number of its tasks, or null for all.
+"""
 
 import functools
 import json
@@ -81,13 +84,14 @@ def run(pool: Executor, name: str, count: int) -> list[float]:
     function = SCRIPTS[name][0]
     if name == "submit":
         return [each.result() for each in [pool.submit(function, number) for number in range(count)]]
-    return list(pool.map(function, range(count), **({"chunksize": count // 20} if candidate == "chunks" else {})))
+    options = {"chunksize": max(1, count // 20)} if candidate == "chunks" else {}
+    return list(pool.map(function, range(count), **options))
 
 
 candidate = sys.argv[1]
 with ClusterExecutor(2, **OPTIONS[candidate]) if candidate in OPTIONS else nullcontext() as executor:
-    for name in map(json.loads, sys.stdin):
-        version, expected = version + 1, SCRIPTS[name][1]
+    for name, tasks in map(json.loads, sys.stdin):
+        version, expected = version + 1, SCRIPTS[name][1][:tasks]
         with nullcontext(executor) if executor else ProcessPoolExecutor(2, multiprocessing.get_context("fork")) as pool:
             list(pool.map(warm_up, range(2)))
             if candidate == "host" and name not in ("lazy", "cached"):
