@@ -26,6 +26,7 @@ from rpcnet.errors import ConfigError, StatusError
 
 from ._linearizing import Model, Operation, OutOfStepsError, Search, check_hashable
 from ._nodes import current_process
+from ._observing import no_attempt_ran
 
 _MAX_SHOWN = 10
 """How many operations each list in an error shows."""
@@ -108,8 +109,8 @@ class History:
         """Record one operation, which starts now. Assign its result in the block, as ``operation.result = ...``.
 
         If the block raises, is cancelled or never ends, the outcome is unknown: the operation may take effect at any
-        later time, or never. If the block raises an error with ``never_ran``, or calls ``operation.discard()``, the
-        operation is left out. The block does not catch exceptions.
+        later time, or never. If the block raises the error of a call whose attempts all had ``never_ran``, or calls
+        ``operation.discard()``, the operation is left out. The block does not catch exceptions.
 
         Args:
             name: the name of the operation, for the model.
@@ -129,7 +130,7 @@ class History:
         try:
             yield Recording(operation, self._positions)
         except StatusError as error:
-            operation.never_ran = error.never_ran and _is_open(operation)
+            operation.never_ran = no_attempt_ran(error) and _is_open(operation)
             raise
         if _is_open(operation):
             raise RuntimeError(

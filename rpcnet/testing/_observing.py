@@ -63,6 +63,8 @@ _MAX_VALUE = 1000
 """The maximum number of characters for the arguments or the result of a call."""
 _MAX_TEXT = 200
 """The maximum number of characters for an error or a log message."""
+_HAS_RUN_EARLIER = "_earlier_attempt_may_have_run"
+"""The attribute that marks an error with ``never_ran``, if that is only true of the last attempt of its call."""
 _REPR = reprlib.Repr()
 # One long string or list must leave room for the fields that follow it.
 _REPR.maxstring = _REPR.maxother = 100
@@ -81,6 +83,13 @@ def described(error: BaseException) -> str:
     with suppress(Exception):  # The `__str__` of an application's error may fail.
         return shortened(f"{type(error).__name__}: {error}".removesuffix(": "))
     return type(error).__name__
+
+
+def no_attempt_ran(error: StatusError) -> bool:
+    """Return whether no attempt of a failed call can have run. ``never_ran`` only describes the last attempt."""
+    # Outside a simulation, no recorder marks the error. But the client adds a note if the attempts have differed.
+    has_other_attempts = any(" attempts failed: " in note for note in getattr(error, "__notes__", ()))
+    return error.never_ran and not has_other_attempts and not hasattr(error, _HAS_RUN_EARLIER)
 
 
 def _shown(body: bytes, *, is_list: bool = False) -> str:
@@ -109,6 +118,8 @@ class _Call:
     text: str
     """The method and its arguments, as in ``Shop.order('tea')``."""
     attempts: int = 0
+    n_harmless: int = 0
+    """How many of the attempts have failed with ``never_ran``."""
     is_waiting: bool = False
     """Whether the call waits for a worker or a slot, so that no attempt would record its failure."""
 
@@ -192,6 +203,8 @@ class CallRecorder:
                 call.is_waiting = True
                 text = f"gets no slot for {call.text}"
             else:
+                if error.never_ran:
+                    call.n_harmless += 1
                 text = f"fails {call.text}: {described(error)}"
             self._note(text, call.number)
             client_on_end(peer, error)
@@ -217,6 +230,8 @@ class CallRecorder:
             if call.is_waiting:
                 reason = described(error if isinstance(error, RpcNetError) else status_of(error, deadline))
                 self._note(f"fails {call.text}: {reason}", call.number)
+            if isinstance(error, StatusError) and error.never_ran and call.n_harmless < call.attempts:
+                setattr(error, _HAS_RUN_EARLIER, True)
             raise
 
     def add_expiry(self, at: float, expire: Callable[[], None]) -> Expiry:

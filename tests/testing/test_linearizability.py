@@ -264,6 +264,39 @@ def test_the_operation_of_a_crashed_or_cancelled_caller_has_an_unknown_outcome(w
     histories[-1].check(register)  # The dead process has unwound by now.
 
 
+@pytest.mark.medium
+@pytest.mark.parametrize("evidence", ["__notes__", "_earlier_attempt_may_have_run"])
+def test_never_ran_of_a_retry_does_not_undo_the_first_attempt(evidence: str) -> None:
+    @rpcnet.service
+    class Store:
+        @rpcnet.rpc(idempotent=True)
+        async def write(self) -> None:
+            await trio.sleep_forever()
+
+    async def write(history: History, stub) -> None:
+        with pytest.raises(rpcnet.Unavailable) as caught, history.record("write", 1):  # noqa: PT012
+            try:
+                await stub.write()
+            except rpcnet.Unavailable as error:
+                # Either sign must suffice: some errors have no note, and only a simulation marks errors.
+                for name in {"__notes__", "_earlier_attempt_may_have_run"} - {evidence}:
+                    delattr(error, name)
+                raise
+        assert caught.value.never_ran
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        a, b = await cluster.start(2, services=lambda _: [Store()])
+        history = History()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write, history, a.node.stub(Store, node=b.name))
+            await trio.sleep(1)
+            await cluster.kill(b)
+        completed(history, "read", result=1)
+        history.check(register)
+
+    run(scenario)
+
+
 def test_operations_at_one_instant_are_ordered() -> None:
     async def scenario(_: SimulatedCluster) -> None:
         history = History()
