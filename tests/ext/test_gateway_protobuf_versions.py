@@ -3,7 +3,9 @@
 import asyncio
 import collections
 import contextlib
+import json
 import threading
+from collections.abc import AsyncIterator, Iterator
 from typing import Annotated
 
 import pytest
@@ -176,6 +178,33 @@ async def test_only_long_json_of_messages_is_parsed_in_a_thread(is_asyncio, pars
         assert set(validating_threads) == {loop_thread}
         response = await http.post("/Notes/put", json={"request": {"colour": "a" * 9_000}})
         assert (response.status_code, "has no field named" in response.text) == (400, True)
+
+
+@pytest.mark.parametrize("is_asyncio", [False, True])
+@in_asyncio
+async def test_only_long_lines_with_messages_are_parsed_in_a_thread(is_asyncio, parsing_threads):
+    note = note_class("text")
+
+    @rpcnet.service(asyncio=is_asyncio)
+    class Notes:
+        @rpcnet.rpc
+        async def upload(self, requests: AsyncIterator[note]) -> list[int]:
+            return [len(request.text) async for request in requests]
+
+        @rpcnet.rpc
+        def upload_in_thread(self, requests: Iterator[note]) -> list[int]:
+            return [len(request.text) for request in requests]
+
+    sizes = [9_000, 7_000, 9_000, 1]
+    lines = "".join(json.dumps({"text": "a" * size}) + "\n" for size in sizes)
+    headers = {"content-type": "application/x-ndjson"}
+    async with served(Notes()) as http:
+        for path in ("/Notes/upload", "/Notes/upload_in_thread"):
+            parsing_threads.clear()
+            assert (await http.post(path, content=lines, headers=headers)).json() == sizes
+            assert [thread is threading.current_thread() for thread in parsing_threads] == [False, True, False, True]
+            response = await http.post(path, content=lines + json.dumps({"colour": "a" * 9_000}), headers=headers)
+            assert (response.status_code, "line 5" in response.text) == (400, True)
 
 
 def service_with_shared_messages(count):

@@ -91,7 +91,7 @@ def in_thread(
 
     async def run_with_streams(call: IncomingCall, arguments: list[object]) -> Captured[T]:
         stream = call.open_stream(window if index is not None else 0)  # the bytes of requests that may be buffered
-        requests = ReceivedValues(stream, codec.request_decoder())
+        requests = ReceivedValues(stream, codec.request_decoder(), is_bulky=codec.is_request_bulky)
         has_started = False
         source = threads.source_for(call)  # where the thread comes from: Trio's cache, or the service's own thread
 

@@ -35,7 +35,7 @@ from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 import trio
 from trio.lowlevel import current_task
 
-from rpcnet._core.codec.bulky import BULKY_BYTES, Bulky, is_bulky
+from rpcnet._core.codec.bulky import LIGHT_BYTES, Bulky, is_bulky
 from rpcnet._core.codec.private_copies import OuterCopy
 from rpcnet._services.around import Around
 from rpcnet._services.direct import close_iterator
@@ -92,9 +92,10 @@ class ReceivedValues(HasReaders, Generic[T]):
         decode: turns bytes into a value.
         explain: turns the error that ended the stream into the one that is raised.
         readers: records who reads the results of a call; None for requests.
+        is_bulky: returns whether a thread should decode a value.
     """
 
-    __slots__ = ("_bulky", "_decode", "_explain", "_failure", "_left", "_readers", "_stream", "_thread")
+    __slots__ = ("_bulky", "_decode", "_explain", "_failure", "_is_bulky", "_left", "_readers", "_stream", "_thread")
 
     def __init__(
         self,
@@ -102,9 +103,12 @@ class ReceivedValues(HasReaders, Generic[T]):
         decode: Callable[[bytes], T],
         explain: Callable[[Exception], Awaitable[Exception]] | None = None,
         readers: Readers | None = None,
+        *,
+        is_bulky: Callable[[bytes], bool] = is_bulky,
     ) -> None:
         self._stream = stream
         self._decode = decode
+        self._is_bulky = is_bulky
         self._explain = explain
         self._readers = readers
         self._failure: Exception | None = None
@@ -130,7 +134,7 @@ class ReceivedValues(HasReaders, Generic[T]):
         if self._left > 0:
             # The fast path. Only a long value can be bulky, and `_defer` returns True if it has parked such a value.
             body = self._stream.receive_nowait()
-            if body is not None and (len(body) <= BULKY_BYTES or not self._defer(body)):
+            if body is not None and (len(body) <= LIGHT_BYTES or not self._defer(body)):
                 self._left -= 1 + len(body) // SMALL_BYTES
                 return self._decode(body)
             await trio.lowlevel.checkpoint_if_cancelled()
@@ -173,13 +177,13 @@ class ReceivedValues(HasReaders, Generic[T]):
         if self._bulky is not None:
             return None
         body = self._stream.receive_nowait()
-        if body is None or (len(body) > BULKY_BYTES and self._defer(body)):
+        if body is None or (len(body) > LIGHT_BYTES and self._defer(body)):
             return None
         return body
 
     def _defer(self, body: bytes) -> bool:
         """If a value is bulky, park it for :meth:`_receive` and return True."""
-        if not is_bulky(body):
+        if not self._is_bulky(body):
             return False
         self._bulky = body
         self._left = 0
@@ -215,7 +219,7 @@ class ReceivedValues(HasReaders, Generic[T]):
             raise await self._explain(error) from None
         if body is None:
             raise StopAsyncIteration
-        return await self._decode_bulky(body) if is_bulky(body) else self._decode(body)
+        return await self._decode_bulky(body) if self._is_bulky(body) else self._decode(body)
 
     async def _decode_bulky(self, body: bytes) -> T:
         self._bulky = None

@@ -510,3 +510,4 @@ def test_only_json_for_a_method_with_messages_is_bulky_at_a_small_size(codec_of)
     body = embed(b" " * 9_000)
     assert codec_of(list[Product]).are_arguments_bulky(body)
     assert not codec_of(list[str]).are_arguments_bulky(body)
+    assert not codec_of(list[Product]).is_request_bulky(body)  # The method has no stream.
