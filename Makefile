@@ -80,6 +80,7 @@ test-torch: prepare ## Test tensors and the chat example, with the CPU build of 
 	packages=lib/python$$version/site-packages; \
 	PYTHONPATH=$(CURDIR):$(CURDIR)/$(VENV)/torch/$$packages:$(CURDIR)/$(VENV)/$$packages $(VENV)/torch/bin/python -m pytest \
 		--release tests/ext/test_torch_tensors.py tests/e2e/test_chat_model.py \
+		'tests/benchmarks/test_every_script.py::test_a_script_prints_its_figures[chat_model]' \
 		'tests/e2e/test_released_examples.py::test_a_changed_example_passes_in_its_old_form[chat_model]' $(ARGS)
 
 # The Rust tests link to the library of the Python in .venv.
