@@ -103,6 +103,13 @@ def test_a_late_request_is_shown_with_the_call_that_overtook_it() -> None:
     assert shown.index("calls Cache.fill") < shown.index("serves Cache.drop") < shown.index("serves Cache.fill")
 
 
+def test_calls_about_other_keys_and_numbers_that_agree_by_chance_are_left_out() -> None:
+    puts = [call(at, f"Store.put('key-{at % 3}', {at // 3})") for at in range(9)]
+    assert lines_of("key-1 has lost version 2", *puts)[3:] == [
+        f"* {at}.0000 b serves Store.put('key-1', {at // 3}) for a -> None" for at in (1, 4, 7)
+    ]
+
+
 def test_a_call_that_was_served_twice_is_shown_step_by_step_without_any_clue() -> None:
     retried = [
         TraceEntry(1.0, "a", "calls Peer.beat(0), attempt 1 at b", "call", 10**6),

@@ -61,6 +61,16 @@ class TracedCall:
         return self.steps[indices[-1]] if indices else None
 
     @property
+    def values(self) -> str:
+        """The arguments and the outcome, as one text."""
+        return f"{self.arguments} {self.outcome}"
+
+    @property
+    def first_argument(self) -> str:
+        """The first argument if it is a number or a simple string, which loses its quotes."""
+        return self.arguments.partition(",")[0].strip("'")
+
+    @property
     def sent(self) -> int:
         """The index of the first step."""
         return next(iter(self.steps))

@@ -32,7 +32,11 @@ Lines: TypeAlias = dict[int, Line]
 MAX_LINES = 60
 _MAX_CLUES = 6
 _MAX_MENTIONS = 16
-"""A number that occurs in more calls than this only counts where it is the first argument."""
+"""A number that occurs in more calls than this is not rare."""
+_MAX_OVERTAKEN = 16
+"""How many calls before a late request are searched for the calls that have overtaken it."""
+_LEAD_IN = 1.0
+"""The calls of a frequent method are shown from this many seconds before the first anchor."""
 _MAX_STEPS = 8
 """The maximum number of lines for a call that is shown step by step."""
 _AFTERMATH = 4.0
@@ -62,14 +66,15 @@ def summary(
     story.with_clues |= story.take(12, story.races())
     story.with_clues |= story.take(22, story.mentions())
     story.set_anchors()
-    story.take(14, story.faults())
+    story.take(12, story.faults_between_lines())
+    story.take(4, story.faults())
     story.take(8, story.unusual_calls())
     story.take(8, story.log())
     story.take(14, story.calls_of_each_method())
     story.take(3, story.events())
     if not story.with_clues:  # Without a clue, any part of the run may matter.
         story.take(MAX_LINES, _in_turns([story.log(), story.calls_of_each_method(), story.faults()]))
-    story.take(MAX_LINES, story.faults_between_lines())
+    story.take(10, story.faults_between_lines())
     if not story.chosen:
         return []
     until = "" if failed_at is None else f" until {failed_at:.4f}"
@@ -93,10 +98,11 @@ class _Story:
         self._log = [index for index, entry in enumerate(entries) if entry.kind == "log"]
         self._faults = fault_lines(entries)
         self._clues = _clues(message, {entry.node for entry in entries})
+        self._ids = [clue for clue in self._clues if not clue.isdigit()]
         self._calls_by_clue = {clue: self._calls_with(clue) for clue in self._clues}
-        self._methods_with_clues = {
-            call.method for clue, calls in self._calls_by_clue.items() if not clue.isdigit() for call in calls
-        }
+        n_calls = Counter(call.method for call in self.all_calls)
+        most_calls = max(n_calls.values(), default=0)
+        self._rare_methods = {method for method, count in n_calls.items() if 2 * count <= most_calls}
         self._anchors = [] if failed_at is None else [failed_at]
 
     def take(self, quota: int, candidates: Iterable[Lines]) -> set[int]:
@@ -143,10 +149,15 @@ class _Story:
 
     def _calls_with(self, clue: str) -> list[TracedCall]:
         """Return the calls whose arguments or outcome contain a clue."""
-        calls = [call for call in self._calls if _contains(f"{call.arguments} {call.outcome}", clue)]
-        if clue.isdigit() and len(calls) > _MAX_MENTIONS:  # Numbers often agree by chance.
-            return [call for call in calls if call.arguments.partition(",")[0] == clue]
-        return calls
+        calls = [call for call in self._calls if _contains(call.values, clue)]
+        if not clue.isdigit():
+            return calls
+        # Numbers often agree by chance. They count as a first argument, or else beside an id, or else if rare.
+        if as_first_argument := [call for call in calls if call.first_argument == clue]:
+            return as_first_argument
+        if beside_id := [call for call in calls if any(_contains(call.values, word) for word in self._ids)]:
+            return beside_id
+        return calls if len(calls) <= _MAX_MENTIONS else []
 
     def races(self) -> Iterator[Lines]:
         """Yield each late request with the calls that have overtaken it, if they have the same clue.
@@ -157,7 +168,7 @@ class _Story:
         races = {}
         for calls in self._calls_by_clue.values():
             for position, late in enumerate(calls):
-                served_before = calls[max(0, position - _MAX_MENTIONS) : position]
+                served_before = calls[max(0, position - _MAX_OVERTAKEN) : position]
                 overtakers = [call for call in served_before if call.starts and call.sent > late.sent]
                 if overtakers and late.is_late:
                     races[late] = overtakers
@@ -201,15 +212,14 @@ class _Story:
             return True
         if call.at > self._anchors[-1]:
             return False
-        # If the method has calls with a clue, its earlier calls are about other orders, keys or values.
-        return call.method not in self._methods_with_clues or call.at >= self._anchors[0]
+        return call.method in self._rare_methods or call.at >= self._anchors[0] - _LEAD_IN
 
     def faults(self) -> Iterator[Lines]:
         for index in sorted(self._faults, key=self._distance):
             yield {index: self._faults[index]}
 
     def faults_between_lines(self) -> Iterator[Lines]:
-        """Yield the faults during the period that the report covers, because a gap in them would mislead."""
+        """Yield the faults during the period that the lines so far cover, because a gap in them would mislead."""
         first = min(self.chosen, default=0)
         last = max(self.chosen, default=0)
         return (lines for lines in self.faults() if first < min(lines) < last)
@@ -230,6 +240,9 @@ class _Story:
     def calls_of_each_method(self) -> Iterator[Lines]:
         """Yield the calls that are not shown yet, one of each method in turn. Calls without a handler come last."""
         calls = [call for call in self._calls if call.index not in self.chosen and self._may_matter(call)]
+        # If an id is the first argument of a method, the other calls of that method are about other keys or orders.
+        keyed_methods = {call.method for call in self._calls if call.first_argument in self._ids}
+        calls = [call for call in calls if call.method not in keyed_methods or call.first_argument in self._ids]
         calls.sort(key=lambda call: (not call.starts, self._distance(call.index)))
         return map(self._call, _in_turns(_grouped(calls, lambda call: call.method)))
 

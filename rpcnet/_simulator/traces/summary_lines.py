@@ -65,7 +65,7 @@ def fault_lines(entries: Sequence[TraceEntry]) -> dict[int, Line]:
     """Return one line for all faults of each instant, by the index of the first of these faults."""
     indices = [index for index, entry in enumerate(entries) if entry.kind == "fault"]
     lines: dict[int, Line] = {}
-    for _, group in groupby(indices, key=lambda index: entries[index].at):
+    for _, group in groupby(indices, key=lambda index: round(entries[index].at, 6)):
         simultaneous = list(group)
         lines[simultaneous[0]] = partial(_fault_line, [entries[index] for index in simultaneous])
     return lines
