@@ -24,7 +24,7 @@ The rules of this file:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import permutations
 from random import Random
 from typing import TypeAlias, TypeVar
@@ -44,14 +44,13 @@ MAX_SECONDS = 3600.0
 MAX_EPISODES = 500
 """A long schedule gets a slower pace, so that it has about this many episodes at most."""
 
+_CIRCLE = 2**32
+_GOLDEN_STEP = 2_654_435_769
+"""``_CIRCLE`` divided by the golden ratio."""
+
 # These times are in milliseconds.
-_FAST_PACE = (400, 2000)
-"""The range of paces at which protocols recover: an election, a retry or a restart takes about this long."""
-_SLOW_PACE = (2000, 20_000)
-"""The range of paces at which a fault outlasts timeouts, leases and the failure detector."""
 _QUICK_RESTART = (10, 200)
-_LATENCY_OF_ALL_LINKS = (5, 100)
-_LATENCY_BEYOND_TIMEOUTS = (500, 10_000)
+_LATENCY_OF_ALL_LINKS = (10, 120)
 _SHORTEST_EPISODE = 50
 _REST = 2
 """The time between two episodes, in which a node that was down starts again."""
@@ -173,7 +172,7 @@ def _lose_datagrams(episode: _Episode, dice: _Dice) -> list[Loss]:
 
 def _delay_requests(episode: _Episode, dice: _Dice) -> list[SlowLink]:
     """Make some links so slow that a request arrives after its caller has given up, and after later requests."""
-    latency = dice.magnitude(*_LATENCY_BEYOND_TIMEOUTS) / 1000
+    latency = dice.magnitude(episode.length // 5, episode.length) / 1000
     return [SlowLink(episode.at, *link, latency, episode.seconds) for link in _some_links(episode, dice)]
 
 
@@ -185,16 +184,47 @@ def _some_links(episode: _Episode, dice: _Dice) -> list[tuple[int, int]]:
     return dice.choice([outgoing, incoming, outgoing + incoming])
 
 
-_PROCESS_PATTERNS: dict[_Pattern, int] = {
-    _crash: 1,
-    _restart_quickly: 1,
-    _restart_all: 1,
-    _crash_then_restart_all: 3,
-    _restart_in_turn: 1,
-    _pause: 2,
-}
-_NETWORK_PATTERNS: dict[_Pattern, int] = {_isolate: 5, _cut_links: 1, _lose_datagrams: 1, _delay_requests: 2}
-"""The values of these two tables are weights: how often a pattern is chosen, relative to the other patterns."""
+_NEED_LINKS = (_isolate, _cut_links, _lose_datagrams, _delay_requests)
+
+
+# --- tempos
+
+
+@attrs.frozen
+class _Tempo:
+    """A range of paces, and the patterns that are worth trying at those paces."""
+
+    paces: tuple[int, int]
+    weights: Mapping[_Pattern, int]
+    """How often each pattern is chosen, relative to the other patterns of both tempos."""
+
+    def candidates(self, nodes: int) -> list[_Pattern]:
+        """Return the patterns that are possible with this many nodes, each as often as its weight says."""
+        patterns = [pattern for pattern in self.weights if nodes > 1 or pattern not in _NEED_LINKS]
+        return [pattern for pattern in patterns for _ in range(self.weights[pattern])]
+
+
+_FAST = _Tempo(
+    (400, 1600),
+    {
+        _isolate: 10,
+        _crash_then_restart_all: 6,
+        _pause: 3,
+        _crash: 1,
+        _restart_quickly: 1,
+        _restart_all: 1,
+        _restart_in_turn: 1,
+        _cut_links: 2,
+        _lose_datagrams: 1,
+        _delay_requests: 1,
+    },
+)
+"""Faults interrupt a recovery. An election, a retry or a restart takes about as long as one episode."""
+_SLOW = _Tempo(
+    (3000, 20_000),
+    {_isolate: 4, _delay_requests: 3, _pause: 3, _crash_then_restart_all: 1, _cut_links: 1, _lose_datagrams: 1},
+)
+"""Faults outlast timeouts, leases and the failure detector."""
 
 
 # --- schedules
@@ -221,10 +251,10 @@ def random_schedule(seed: int, *, nodes: int, seconds: float) -> FaultSchedule:
     end = int(seconds * 1000) - _REST
 
     faults: list[ClusterFault] = []
-    if dice.chance(0.4):
+    if dice.chance(0.5):
         faults += _slow_network(dice, nodes, end)
-    patterns = _choose_patterns(dice, nodes)
-    for episode in _episodes(dice, nodes, end):
+    tempo, patterns = _choose_patterns(seed, dice, nodes)
+    for episode in _episodes(dice, tempo, nodes, end):
         pattern = dice.choice(patterns)
         faults += pattern(episode, dice)
     return FaultSchedule(nodes, faults)
@@ -237,16 +267,21 @@ def _slow_network(dice: _Dice, nodes: int, end: int) -> Iterator[SlowLink]:
         yield SlowLink(0, source, destination, latency / 1000, end / 1000)
 
 
-def _choose_patterns(dice: _Dice, nodes: int) -> list[_Pattern]:
-    weights = _PROCESS_PATTERNS if nodes == 1 else _PROCESS_PATTERNS | _NETWORK_PATTERNS
-    candidates = [pattern for pattern, weight in weights.items() for _ in range(weight)]
-    return [dice.choice(candidates) for _ in range(dice.between(1, 2))]
+def _choose_patterns(seed: int, dice: _Dice, nodes: int) -> tuple[_Tempo, list[_Pattern]]:
+    """Choose the tempo of a schedule, and one or two of its patterns."""
+    choices = [(tempo, pattern) for tempo in (_FAST, _SLOW) for pattern in tempo.candidates(nodes)]
+    # A search tries consecutive seeds. With independent choices, a hundred seeds could miss a pattern by bad luck.
+    # Steps of the golden ratio spread any range of seeds evenly over the choices (Fibonacci hashing).
+    position = seed * _GOLDEN_STEP % _CIRCLE
+    tempo, first = choices[position * len(choices) // _CIRCLE]
+    if dice.chance(0.5):
+        return tempo, [first]
+    return tempo, [first, dice.choice(tempo.candidates(nodes))]
 
 
-def _episodes(dice: _Dice, nodes: int, end: int) -> Iterator[_Episode]:
+def _episodes(dice: _Dice, tempo: _Tempo, nodes: int, end: int) -> Iterator[_Episode]:
     """Divide the time until ``end`` into episodes, and choose their victims."""
-    pace = dice.magnitude(*(_SLOW_PACE if dice.chance(0.3) else _FAST_PACE))
-    pace = max(pace, end // MAX_EPISODES)
+    pace = max(dice.magnitude(*tempo.paces), end // MAX_EPISODES)
     start = dice.between(0, min(pace, end // 10))
     victim = dice.between(0, nodes - 1)
     while end - start >= _SHORTEST_EPISODE:
