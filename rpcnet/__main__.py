@@ -25,7 +25,8 @@ def main() -> None:
     _prepare_serving(command)
     from ._processes.exit_limit import exit_limit  # noqa: PLC0415 - other commands do not need it
 
-    with exit_limit.enforced():  # After the signal to stop, the process has a limited time to exit.
+    # After the signal to stop, the process has a limited time to exit.
+    with exit_limit.enforced(has_services=command == "run"):
         _run_command()
 
 

@@ -9,6 +9,8 @@ The rules of this file:
 
 * Only the first ``SystemExit`` is deferred, and only while the event loop runs. A forked process exits immediately.
 * Other exceptions pass, because they are meant for the code that the signal interrupts, as with a time limit.
+* The signal of a timer may be such a time limit too. So its ``SystemExit`` passes if it interrupts a call or a task.
+  If the event loop is only waiting, there is nothing to interrupt, and the timer can only mean to end the process.
 """
 
 from __future__ import annotations
@@ -21,11 +23,16 @@ from types import FrameType
 
 import trio
 
+from rpcnet._net.callback_loop import in_real_task
+from rpcnet._util.context import served_call
 from rpcnet._util.fork_signals import has_own_handler
+from rpcnet._util.threads import in_asyncio_task
 
 _Handler = Callable[[int, FrameType | None], object]
 _OWN_PACKAGES = ("rpcnet", "trio", "asyncio", "uvloop", "_signal")
 """The signal handlers of these packages are not wrapped. They never exit, and some must be found in place later."""
+_TIMERS = ("SIGALRM", "SIGVTALRM", "SIGPROF", "SIGXCPU")
+"""The signals that report that a time is over. They are given by name, because Windows has none of them."""
 
 
 class SignalExit:
@@ -61,6 +68,8 @@ class SignalExit:
             try:
                 handler(number, frame)
             except SystemExit as request:
+                if _is_time_limit(number):
+                    raise
                 if self._exit is None and os.getpid() == self._pid:
                     self._exit = SystemExit(request.code)  # The traceback would keep the interrupted frames.
                     with suppress(trio.RunFinishedError):
@@ -69,3 +78,11 @@ class SignalExit:
                 raise  # a second exit, a forked process, or the event loop has ended
 
         return on_signal
+
+
+def _is_time_limit(number: int) -> bool:
+    """Return whether the signal that is being handled comes from a timer, and has interrupted a call or a task."""
+    is_timer = any(number == getattr(signal, name, None) for name in _TIMERS)
+    # A handler that never waits, or that is a plain function, runs without a task.
+    is_interrupting = served_call.get() is not None or in_real_task() or in_asyncio_task()
+    return is_timer and is_interrupting

@@ -51,6 +51,7 @@ from .thread_calls import EventWakeup, ThreadCalls
 T = TypeVar("T")
 _Callback = tuple[Context, Callable[..., object], tuple[Any, ...]]
 """A function with its context and its arguments."""
+_STAND_IN_NAME = "rpcnet callbacks"
 _MAX_EVENTS = 32
 """The most descriptors that one iteration serves. If more are ready, epoll reports those first the next time."""
 _MAX_CANCELLED = 100
@@ -64,6 +65,11 @@ def run_with_callbacks(main: Callable[[], Awaitable[T]]) -> T:
             if loop.start(main):
                 return cast("T", loop.run())
     return trio.run(main)
+
+
+def in_real_task() -> bool:
+    """Return whether a Trio task is running. The stand-in does not count: it is also current while the loop waits."""
+    return trio.lowlevel.in_trio_task() and trio.lowlevel.current_task().name != _STAND_IN_NAME
 
 
 def current_callback_loop() -> CallbackLoop | None:
@@ -196,7 +202,7 @@ class CallbackLoop:
         # descriptors per run. That adds up if many threads each have a blocking client, which has a run of its own.
         self._guest.close_wakeup_sockets()
         self._watch(self._guest.descriptor)  # Trio's own epoll object, which is readable when Trio has I/O events
-        trio.lowlevel.spawn_system_task(self._stand_in, name="rpcnet callbacks")
+        trio.lowlevel.spawn_system_task(self._stand_in, name=_STAND_IN_NAME)
         trio.lowlevel.spawn_system_task(self._wait_for_end, name="rpcnet end of callbacks")
         host_loop.set(self)
         self._from_threads = ThreadCalls(cast("EventWakeup", self._wakeup), self._call_for_thread)

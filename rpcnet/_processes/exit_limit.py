@@ -1,17 +1,18 @@
 """Makes sure that the process of a serving command, such as ``rpcnet run``, exits in time after it was told to stop.
 
-A process manager only restarts a process that has ended. But Python waits forever for a thread or a
-full pipe. So the steps of the exit have limits. The server first has its *drain timeout* to finish its running calls.
-All limits count from the *base time*, which is 17 seconds after that timeout. Each step must be over by::
+A process manager only restarts a process that has ended. But Python waits forever for a thread or a full pipe. So the
+steps of the exit have limits. The server first has its *drain timeout* to finish its running calls. All limits count
+from the *base time*, which is 17 seconds after that timeout. Each step must be over by::
 
-    1. the server drains, and runs its services' `__exit__`      base + 1
-    2. Python waits for threads, executors and `to_thread`       base; after a slow step 1, at most base + 1.5
+    1. the command stops its server, and closes its event loop   no limit; reported at base + 1
+    2. Python waits for threads and executors                    base
     3. the exit handlers run                                     no limit in the main thread; base + 2 otherwise
     4. open files are flushed                                    base + 2.7
     5. Python frees its objects, and libraries clean up          base + 3
 
-Step 1 usually ends long before the base time. If it ends later than base - 1, step 2 gets one second from then on, as
-far as base + 1.5 allows.
+Step 1 has timeouts of its own, so it usually ends long before the base time. It is only late if the event loop is
+blocked, or if asyncio waits for a function in ``to_thread``. That code may be saving a service's data, and a late exit
+is better than lost data. So a slow step 1 postpones the base time, until a second after its end.
 
 The main thread takes these steps as in any program. If it misses a limit, a thread called the *watcher* takes over: it
 reports what is late, takes the steps 3 and 4 that remain, kills the children of ``multiprocessing``, and skips step 5.
@@ -21,9 +22,9 @@ program may rely on Python to wait for it. The pause covers the handlers that we
 
 The timeline of the countdown:
 
-* ``start`` sets the base time and starts the watcher. It also starts a timer of ``faulthandler``, which ends the
-  process at the limit of step 5 even if the watcher cannot get the GIL.
-* ``note_stopped`` tells the watcher that step 1 is over.
+* ``start`` sets the base time and starts the watcher.
+* ``_note_returned`` ends step 1, and sends the base time to the watcher. It also starts a timer of ``faulthandler``,
+  which ends the process at the limit of step 5 even if the watcher cannot get the GIL.
 * ``_claim_exit_handlers`` begins step 3. It pauses the countdown, and cancels the timer of ``faulthandler``.
 * ``_resume_countdown`` ends step 3. It postpones the base time by the length of the pause, and sends the new time to
   the watcher. Except on Windows, it also schedules a SIGALRM for just after the limit of step 5.
@@ -31,12 +32,14 @@ The timeline of the countdown:
 The rules of this file:
 
 * A signal or ``rpcnet leave`` starts the countdown. For a signal, that happens in the signal handler, because the event
-  loop may be blocked. If the server ends with an error instead, the countdown starts at the end of step 1, and includes
-  no drain timeout.
+  loop may be blocked. If the server ends with an error instead, the countdown starts when the server has stopped, and
+  includes no drain timeout.
+* A command without services, such as the relay, does not wait in step 1 for a log that nobody reads.
+* If the jobs of an executor are cut off, work is lost, so the exit code is not 0. Other threads may simply be idle.
 * A process that exits in time is not affected. Neither is a program that goes on after the command has returned, such
   as a test runner or a debugger.
-* The watcher waits without a limit only during the pause. It gives each action that can block to a thread of its own,
-  and stops waiting for that thread at the action's limit.
+* The watcher waits without a limit only in step 1 and during the pause. It gives each action that can block to a
+  thread of its own, and stops waiting for that thread at the action's limit.
 * The exit handlers run only once. The main thread and the watcher compete for a lock, and the winner runs them.
 * A worker process needs no watcher, because its node kills it together with its children.
 """
@@ -57,13 +60,12 @@ from time import monotonic, sleep
 from types import FrameType
 from typing import Any
 
-from .exiting import flush_files, flush_files_at_exit, run_exit_handlers
+from .exiting import flush_files, flush_files_at_exit, has_room, run_exit_handlers
 
 _THREAD_SECONDS = 17.0
 """Seconds from the end of the drain timeout to the base time, which is the usual limit of step 2."""
 # The other limits, in seconds after the base time.
-_SERVER_AFTER = 1.0  # step 1
-_LATEST_THREADS_AFTER = 1.5  # step 2, if step 1 has ended late
+_NOTICE_AFTER = 1.0  # step 1, which is only reported
 _EXIT_HANDLERS_AFTER = 2.0  # step 3
 _FLUSH_AFTER = 2.7  # step 4
 _DEADLINE_AFTER = 3.0  # step 5
@@ -114,22 +116,27 @@ class ExitLimit:
         self._limit: float | None = None
         """The base time, by ``monotonic()``; None unless the countdown has started."""
         self._code: int | None = None
-        """The exit code; None during step 1."""
-        self._has_command_returned = False
-        self._server_ends: SimpleQueue[None] = SimpleQueue()
-        """Gets an item when step 1 is over. A queue wakes the watcher without needing a lock in the main thread."""
+        """The exit code; None until the server has stopped."""
+        self._has_services = True
+        self._awaits_executors = False
+        """Whether the command has returned, and the jobs of some executor may not have ended yet."""
         self._exit_handlers = threading.RLock()
         """The thread that acquires this lock runs the exit handlers. The lock is never released."""
         self._paused_at = 0.0
         """The time at which the main thread began to run the exit handlers."""
         self._postponed_limits: SimpleQueue[float] = SimpleQueue()
-        """Gets the new base time when the main thread has run the exit handlers."""
+        """Gets the new base time after step 1, and again after step 3. A queue needs no lock in the main thread."""
 
     # --- in the main thread
 
     @contextmanager
-    def enforced(self) -> Iterator[None]:
-        """Limit the end of a process whose whole command runs in the block."""
+    def enforced(self, *, has_services: bool = False) -> Iterator[None]:
+        """Limit the end of a process whose whole command runs in the block.
+
+        Args:
+            has_services: whether the command serves the application's services, which may have data to save.
+        """
+        self._has_services = has_services
         self._pid = os.getpid()
         # Exit handlers run in the reverse order of their registration. So the order at the exit is:
         # `_claim_exit_handlers`, the handlers of the application, `_resume_countdown`, and the flush.
@@ -145,7 +152,7 @@ class ExitLimit:
         finally:
             self.note_stopped(code)
             atexit.register(self._claim_exit_handlers)
-            self._has_command_returned = True
+            self._note_returned()
 
     @contextmanager
     def started_by(self, signals: Iterable[int], drain_timeout: float) -> Iterator[None]:
@@ -168,9 +175,8 @@ class ExitLimit:
                 signal.signal(number, handler)
 
     def note_stopped(self, code: int) -> None:
-        """Note that step 1 is over, and with which code the process should exit."""
+        """Note that the server has stopped, and with which code the process should exit."""
         self._code = code
-        self._server_ends.put(None)
         self.start(drain_timeout=0)  # This does nothing if a signal has already started the countdown.
 
     def start(self, drain_timeout: float) -> None:
@@ -182,14 +188,32 @@ class ExitLimit:
         # All threads are started now, because Python refuses new threads while it shuts down. They are plain threads of
         # `_thread`, whose start takes no lock that the code interrupted by the signal may hold.
         with suppress(RuntimeError, OSError):  # The process has run out of threads or descriptors.
-            report = _Action(self._report)
+            notice = _Action(self._report_waiting)
+            report = _Action(_report_exit)
             exit_handlers = _Action(_run_late_exit_handlers)
             flush = _Action(flush_files)
-            _thread.start_new_thread(self._watch, (base, report, exit_handlers, flush))
+            _thread.start_new_thread(self._watch, (base, notice, report, exit_handlers, flush))
+
+    def _note_returned(self) -> None:
+        """End step 1, and begin to enforce the limits."""
+        if self._pid != os.getpid() or self._limit is None:
+            return
+        # Executors wait for their jobs in these hooks, which Python calls in reverse order before it joins the threads.
+        hooks = getattr(threading, "_threading_atexits", None)
+        if hooks is not None:
+            self._awaits_executors = True
+            hooks.insert(0, self._note_executors_ended)
+        base = max(self._limit, monotonic() + _LEAST_THREAD_SECONDS)
+        self._limit = base
+        with suppress(RuntimeError, OSError):  # The process has run out of threads or descriptors.
             # The watcher cannot run while an extension holds the GIL, but this timer can. It exits with 1. Its stacks
             # are discarded, because writing them to a full pipe would block it.
             nowhere = os.open(os.devnull, os.O_WRONLY)
             faulthandler.dump_traceback_later(_seconds_until(base + _DEADLINE_AFTER), exit=True, file=nowhere)
+        self._postponed_limits.put(base)
+
+    def _note_executors_ended(self) -> None:
+        self._awaits_executors = False
 
     def _claim_exit_handlers(self) -> None:
         """Run as the first exit handler, and pause the countdown.
@@ -219,14 +243,20 @@ class ExitLimit:
 
     # --- in other threads
 
-    def _watch(self, base: float, report: _Action, exit_handlers: _Action, flush: _Action) -> None:
+    def _watch(self, base: float, notice: _Action, report: _Action, exit_handlers: _Action, flush: _Action) -> None:
         """Run the watcher. If the process exits in time, this thread ends with it while it is still waiting."""
-        self._wait_for_first_steps(base)
-        if self._has_command_returned and _program_goes_on():
-            # The command was only a part of a longer program, such as a test runner. Stop the countdown.
-            faulthandler.cancel_dump_traceback_later()
-            self._limit = None
-            return
+        postponed = self._wait_for_command(base, notice)
+        if postponed is not None:
+            base = postponed
+            sleep(_seconds_until(base))  # step 2
+            if _program_goes_on():
+                # The command was only a part of a longer program, such as a test runner. Stop the countdown.
+                faulthandler.cancel_dump_traceback_later()
+                self._limit = None
+                return
+        code = 1 if self._code is None else self._code
+        if code == 0 and self._awaits_executors:
+            code = 1
         if self._exit_handlers.acquire(blocking=False):
             # The main thread has not reached the exit handlers, so it is late.
             report.run(until=monotonic() + _REPORT_SECONDS)
@@ -242,32 +272,26 @@ class ExitLimit:
         try:
             kill_children()
         finally:
-            os._exit(1 if self._code is None else self._code)
+            os._exit(code)
 
-    def _wait_for_first_steps(self, base: float) -> None:
-        """Wait until the time for steps 1 and 2 is over."""
-        try:
-            self._server_ends.get(timeout=_seconds_until(base + _SERVER_AFTER))
-        except Empty:
-            return  # Step 1 has missed its limit, so step 2 has not even begun.
-        # Step 2 lasts until the base time, or for a second from now if step 1 has ended late, but never into step 3.
-        threads_limit = max(base, monotonic() + _LEAST_THREAD_SECONDS)
-        sleep(_seconds_until(min(threads_limit, base + _LATEST_THREADS_AFTER)))
+    def _wait_for_command(self, base: float, notice: _Action) -> float | None:
+        """Wait for the end of step 1, and return the new base time. Return None to give up on that step."""
+        with suppress(Empty):
+            return self._postponed_limits.get(timeout=_seconds_until(base + _NOTICE_AFTER))
+        log = sys.__stderr__
+        is_log_full = log is not None and not has_room(log, until=monotonic() + _REPORT_SECONDS)
+        if is_log_full and not self._has_services:
+            return None
+        notice.run(until=monotonic() + _REPORT_SECONDS)
+        return self._postponed_limits.get()
 
-    def _report(self) -> None:
-        """Write to stderr what keeps the process from exiting."""
-        place = _place_of_main_thread()
-        if self._code is None:
-            text = f"the server has not stopped in time. The main thread is in {place}"
-        elif names := _awaited_threads():
-            text = (
-                f"these threads still run: {', '.join(names)}. "
-                "Stop them, or close their connections, in the service's __exit__ or __aexit__"
-            )
-        else:
-            text = f"the main thread is still in {place}"
-        with suppress(OSError):  # The descriptor may be closed. Another thread may hold the lock of `sys.stderr`.
-            os.write(2, f"rpcnet: exiting although {text}\n".encode(errors="backslashreplace"))
+    def _report_waiting(self) -> None:
+        """Write to stderr what step 1 is waiting for."""
+        text = f"the main thread, which is in {_place_of(threading.main_thread())}"
+        # Once the server has stopped, the main thread only waits for the functions in `to_thread`.
+        if self._code is not None and (busy := _busy_executor_threads()):
+            text = ", ".join(f"the thread {thread.name} in {_place_of(thread)}" for thread in busy)
+        _say(f"the exit is late, and still waits for {text}")
 
 
 exit_limit = ExitLimit()
@@ -313,14 +337,41 @@ def _children() -> list[Any]:
     return [] if multiprocessing is None else multiprocessing.active_children()
 
 
+def _report_exit() -> None:
+    """Write to stderr what the watcher is about to cut off."""
+    if names := _awaited_threads():
+        _say(
+            f"exiting although these threads still run: {', '.join(names)}. "
+            "Stop them, or close their connections, in the service's __exit__ or __aexit__"
+        )
+    else:
+        _say(f"exiting although the main thread is still in {_place_of(threading.main_thread())}")
+
+
+def _say(text: str) -> None:
+    with suppress(OSError):  # The descriptor may be closed. Another thread may hold the lock of `sys.stderr`.
+        os.write(2, f"rpcnet: {text}\n".encode(errors="backslashreplace"))
+
+
 def _awaited_threads() -> list[str]:
     """Return the names of the threads for which Python waits at exit.
 
     These are the threads that are not daemons, and the threads of executors, which are joined even if they are daemons.
     """
-    of_executors = getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
+    of_executors = _executor_threads()
     others = [thread for thread in threading.enumerate() if thread is not threading.main_thread()]
     return [thread.name for thread in others if not thread.daemon or thread in of_executors]
+
+
+def _executor_threads() -> list[threading.Thread]:
+    known = getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
+    return [thread for thread in threading.enumerate() if thread in known]
+
+
+def _busy_executor_threads() -> list[threading.Thread]:
+    """Return the threads of executors that run a job, for a message. An idle thread waits in ``_worker``."""
+    frames = {thread: _frame_of(thread) for thread in _executor_threads()}
+    return [thread for thread, frame in frames.items() if frame is not None and frame.f_code.co_name != "_worker"]
 
 
 def _program_goes_on() -> bool:
@@ -329,16 +380,16 @@ def _program_goes_on() -> bool:
     A main thread without a frame is flushing the standard streams, which is part of the shutdown.
     """
     is_shutting_down = getattr(threading, "_SHUTTING_DOWN", True)
-    return not is_shutting_down and _frame_of_main_thread() is not None
+    return not is_shutting_down and _frame_of(threading.main_thread()) is not None
 
 
-def _frame_of_main_thread() -> FrameType | None:
-    return sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented
+def _frame_of(thread: threading.Thread) -> FrameType | None:
+    return sys._current_frames().get(thread.ident or 0)  # noqa: SLF001 - documented
 
 
-def _place_of_main_thread() -> str:
-    """Return the function and the line that the main thread is executing, for a message."""
-    frame = _frame_of_main_thread()
+def _place_of(thread: threading.Thread) -> str:
+    """Return the function and the line that a thread is executing, for a message."""
+    frame = _frame_of(thread)
     if frame is None:
         return "native code"
     return f"{frame.f_code.co_name} ({frame.f_code.co_filename}, line {frame.f_lineno})"

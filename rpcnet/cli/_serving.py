@@ -332,6 +332,7 @@ async def _serve_and_note_end(serve: Callable[[], Awaitable[int]]) -> int:
     """Run the serving function, print its error, and tell the exit limit that the server has stopped.
 
     This happens inside the event loop, because asyncio waits for its threads before it closes, which may take forever.
+    The exit limit then reports these threads.
     """
     code = 1  # The exit limit gets this code if `serve` is cancelled or interrupted.
     try:

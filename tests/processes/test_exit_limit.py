@@ -21,6 +21,7 @@ import rpcnet
 pytestmark = [needs_workers, pytest.mark.slow]
 RUN = ("-m", "rpcnet", "run")
 LATE = "rpcnet: exiting although "
+WAITS = "rpcnet: the exit is late, and still waits for "
 SHOP = """
 import asyncio, atexit, concurrent.futures, csv, ctypes, gzip, io, logging, multiprocessing, os, signal, socket
 import subprocess, sys, threading, time
@@ -72,13 +73,15 @@ pool = concurrent.futures.ThreadPoolExecutor(thread_name_prefix="mailer")
 def work():
     pool.submit(forever)
 """
-TO_THREAD = """
-@rpcnet.service(asyncio=True)
-class Shop:
-    @rpcnet.rpc
-    async def work(self) -> int:
-        self.task = asyncio.create_task(asyncio.to_thread(forever))
-        return 0
+IDLE_EXECUTORS_AND_A_THREAD = """
+pools = [
+    concurrent.futures.ThreadPoolExecutor(),
+    concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork")),
+]
+threading.Thread(target=forever, name="mailer").start()
+def work():
+    for pool in pools:
+        pool.submit(int).result()
 """
 EXIT_HANDLER_THAT_JOINS = """
 mailer = threading.Thread(target=forever, name="mailer")
@@ -116,11 +119,10 @@ upload.write(b"report")
 @pytest.mark.parametrize(
     ("source", "code", "reason"),
     [
-        pytest.param(EXECUTOR_OF_A_HANDLER, 0, "these threads still run: mailer_0.", id="executor"),
-        pytest.param(TO_THREAD, 0, "these threads still run: ", id="to_thread"),
+        pytest.param(EXECUTOR_OF_A_HANDLER, 1, "these threads still run: mailer_0.", id="executor"),
+        pytest.param(IDLE_EXECUTORS_AND_A_THREAD, 0, "these threads still run: mailer.", id="idle executors"),
         pytest.param(EXIT_HANDLER_THAT_JOINS, 0, "these threads still run: mailer.", id="thread and exit handler"),
         pytest.param(STUCK_FLUSH, 0, "the main thread is still in write (", id="flush"),
-        pytest.param(BLOCKED_LOOP, 1, "the server has not stopped in time. The main thread is in __aexit__", id="loop"),
     ],
 )
 async def test_a_stuck_step_is_named_and_the_files_are_still_saved(source, code, reason, tmp_path):
@@ -129,6 +131,61 @@ async def test_a_stuck_step_is_named_and_the_files_are_still_saved(source, code,
     assert output.count(LATE) == 1
     assert LATE + reason in output
     assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"
+
+
+SAVES_A_CHECKPOINT = """
+def checkpoint():
+    while not os.path.exists("go on"):
+        time.sleep(0.01)
+    audit.write(", saved")
+
+threading.Thread(target=forever, name="mailer").start()
+
+@rpcnet.service(asyncio=True)
+class Shop:
+    @rpcnet.rpc
+    async def work(self) -> int:
+        return 0
+
+    async def __aenter__(self):
+        return self
+
+    async def __aexit__(self, *error):
+        SAVE
+"""
+
+
+@pytest.mark.parametrize(
+    ("save", "awaited"),
+    [
+        pytest.param("await asyncio.to_thread(checkpoint)", r"the thread \S+ in checkpoint ", id="to_thread"),
+        pytest.param("checkpoint()", "the main thread, which is in checkpoint ", id="blocked loop"),
+    ],
+)
+async def test_a_checkpoint_may_outlast_the_deadline_but_a_thread_may_not(save, awaited, tmp_path):
+    source = SHOP + NO_TIME_AFTER_THE_DRAIN + SAVES_A_CHECKPOINT.replace("SAVE", save)
+    (tmp_path / "shop.py").write_text(source, "utf-8")
+    async with command(*RUN, "shop:Shop", "--drain-timeout=1", directory=tmp_path) as (process, output):
+        await until(lambda: "ready:" in output())
+        process.terminate()
+        await until(lambda: WAITS in output())
+        await trio.sleep(2.5)  # The deadline is 2 s after that notice.
+        (tmp_path / "go on").touch()
+        assert await process.wait() == 0
+        assert re.search(WAITS + awaited, output())
+        assert LATE + "these threads still run: mailer." in output()
+    assert (tmp_path / "audit.txt").read_text("utf-8") == "started, saved, ended"
+
+
+async def test_a_second_signal_ends_the_wait_for_a_checkpoint(tmp_path):
+    source = SAVES_A_CHECKPOINT.replace("SAVE", "await asyncio.to_thread(checkpoint)")
+    (tmp_path / "shop.py").write_text(SHOP + NO_TIME_AFTER_THE_DRAIN + source, "utf-8")
+    async with command(*RUN, "shop:Shop", "--drain-timeout=0.1", directory=tmp_path) as (process, output):
+        await until(lambda: "ready:" in output())
+        process.terminate()
+        await until(lambda: WAITS in output())
+        process.terminate()
+        assert await process.wait() in (-signal.SIGTERM, 128 + signal.SIGTERM)
 
 
 # Each of these takes 7 s, whereas the last limit is 6 s after the signal.
@@ -197,7 +254,7 @@ async def test_children_that_ignore_sigterm_do_not_keep_the_port(daemon, tmp_pat
     code, output = await work_and_stop(source, tmp_path, "--drain-timeout=1")
     children = [int(pid) for pid in re.search("children: (.*)", output)[1].split()]
     try:
-        assert (code, len(children)) == (0, 3)
+        assert (code, len(children)) == (1, 3)
         await until(lambda: not any(map(is_running, children)))
     finally:
         for pid in filter(is_running, children):
@@ -255,6 +312,10 @@ async def test_sigterm_ends_the_fork_of_a_worker_process(tmp_path):
 
 
 FAILS_BESIDE_A_THREAD = """
+def wait_for_the_test():
+    while not os.path.exists("go on"):
+        time.sleep(0.01)
+
 @rpcnet.service(asyncio=True)
 class Shop:
     @rpcnet.rpc
@@ -262,7 +323,7 @@ class Shop:
         return 0
 
     async def __aenter__(self):
-        asyncio.get_running_loop().run_in_executor(None, forever)
+        asyncio.get_running_loop().run_in_executor(None, wait_for_the_test)
         raise rpcnet.ConfigError("the shop has no database")
 
     async def __aexit__(self, *error):
@@ -273,9 +334,10 @@ class Shop:
 async def test_an_error_is_printed_although_asyncio_waits_for_a_thread(tmp_path):
     (tmp_path / "shop.py").write_text(SHOP + SHORT_LIMIT + FAILS_BESIDE_A_THREAD, "utf-8")
     async with command(*RUN, "shop:Shop", directory=tmp_path) as (process, output):
-        assert await process.wait() == 2
+        await until(lambda: WAITS in output())
         assert output().count("rpcnet: the shop has no database") == 1
-        assert LATE in output()
+        (tmp_path / "go on").touch()
+        assert await process.wait() == 2
 
 
 NO_TIME_AFTER_THE_DRAIN = SHORT_LIMIT.replace("= 2", "= 0")
@@ -472,3 +534,46 @@ async def test_sys_exit_in_a_signal_handler_leaves_a_busy_service(options, kind,
             nursery.cancel_scope.cancel()
         assert output().splitlines().count("left") == 1
         assert "Traceback" not in output()
+
+
+LIMITS_A_STEP = """
+signal.signal(signal.SIGALRM, lambda *_: sys.exit(7))
+
+@rpcnet.service(OPTIONS)
+class Shop:
+    calls = 0
+
+    @rpcnet.rpc
+    KIND work(self) -> int:
+        self.calls += 1
+        if self.calls == 1:
+            signal.setitimer(signal.ITIMER_REAL, 0.01)
+            time.sleep(600)
+        return os.getpid()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        print("left", flush=True)
+"""
+
+
+@pytest.mark.parametrize(
+    ("options", "kind", "workers"),
+    [("", "async def", 0), ("asyncio=True", "async def", 0), ("concurrency=1", "def", 1)],
+)
+async def test_sys_exit_in_an_alarm_fails_a_running_call_and_stops_an_idle_process(options, kind, workers, tmp_path):
+    source = LIMITS_A_STEP.replace("OPTIONS", options).replace("KIND", kind)
+    (tmp_path / "shop.py").write_text(SHOP + source, "utf-8")
+    words = ["shop:Shop", "--workers=1"] if workers else ["shop:Shop"]
+    async with command(*RUN, *words, directory=tmp_path) as (process, output):
+        async with connected(process, output) as connection:
+            with pytest.raises(rpcnet.Internal):
+                await connection.stub(Shop).work()
+            pid = await connection.stub(Shop).work()
+        await trio.sleep(0.5)  # Nothing reports that the process has become idle.
+        os.kill(pid, signal.SIGALRM)
+        await until(lambda: "left" in output().splitlines())
+        if not workers:
+            assert await process.wait() == 7
