@@ -251,6 +251,11 @@ class ClientSession(Session):
         return len(self._calls)
 
     @property
+    def has_waiting_calls(self) -> bool:
+        """Whether calls are in flight, or have not been sent yet because they wait for the server's slots."""
+        return bool(self._calls) or any(slots.backlogs for slots in self.slots.values())
+
+    @property
     def is_early(self) -> bool:
         """Whether calls that may run twice can be sent before the server's HELLO. Only a subclass allows that."""
         return False

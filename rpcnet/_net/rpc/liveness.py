@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from .client_session import ClientSession
+from .session import Session
 
 LIVENESS_CHECKS = 4
 """How often a caller pings within ``silence_timeout``."""
@@ -32,10 +29,9 @@ class LivenessCheck:
         self._refused: tuple[float, tuple[float, int]] | None = None
         """When the first of the current reports of a closed port arrived, and the pair at that time."""
 
-    def check(self, session: ClientSession) -> int:
+    def check(self, session: Session, *, has_waiting_calls: bool) -> int:
         """Ping the server if calls wait for it; return how many checks in a row found no acknowledgement."""
-        # `backlogs` holds the queues of calls that have not been sent, because they wait for the server's slots.
-        if not (session.calls_in_flight or any(slots.backlogs for slots in session.slots.values())):
+        if not has_waiting_calls:
             self._silent_ticks = 0
             self._last = None
             return 0
@@ -47,7 +43,7 @@ class LivenessCheck:
         session.link.ping()
         return self._silent_ticks
 
-    def is_refused(self, session: ClientSession, now: float) -> bool:
+    def is_refused(self, session: Session, now: float) -> bool:
         """Record an ICMP report that the server's port is closed. Return whether the reports are credible by now.
 
         Such reports can be forged, and a server may be restarting. So the reports count only if they continue for
