@@ -418,7 +418,15 @@ def test_a_stream_that_was_read_to_its_end_stays_ended_after_its_block(stub):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("is_waiting", [True, False])
-def test_leaving_the_block_ends_a_reading_thread_normally(stub, is_waiting):
+@pytest.mark.parametrize("is_bidirectional", [False, True])
+@pytest.mark.parametrize("has_middleware", [False, True])
+def test_leaving_the_block_ends_a_reading_thread_normally(
+    stub, shop, with_middleware, is_waiting, is_bidirectional, has_middleware
+):
+    def requests():
+        yield from (0, 1)
+        is_left.wait(PATIENCE)
+
     def show(numbers):
         for number in numbers:
             if number == 2:
@@ -427,22 +435,27 @@ def test_leaving_the_block_ends_a_reading_thread_normally(stub, is_waiting):
         return "end"
 
     has_read, is_left = threading.Event(), threading.Event()
+    if has_middleware:
+        stub = with_middleware.stub(Shop)
     with ThreadPoolExecutor(1) as pool:
-        with stub.count(3, "hang") as numbers:
+        with stub.doubled(requests()) if is_bidirectional else stub.count(3, "hang") as numbers:
             assert next(numbers) == 0
             showing = pool.submit(show, numbers)
             assert has_read.wait(PATIENCE)
+            assert is_bidirectional or shop.events.get(timeout=PATIENCE) == "hangs"
         is_left.set()
         assert showing.result(PATIENCE) == "end"
         with pytest.raises(RuntimeError, match="inside their block"):
             next(numbers)
+    assert is_bidirectional or shop.events.get(timeout=PATIENCE) == "cancelled"
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize("reason", ["the block fails", "the first read is too late", "the values are passed on"])
-def test_a_reading_thread_gets_an_error(stub, reason):
+def test_a_reading_thread_gets_an_error(stub, shop, reason):
     with ThreadPoolExecutor(1) as pool:
         with suppress(KeyError), stub.count(3, "hang") as numbers:
+            assert shop.events.get(timeout=PATIENCE) == "hangs"
             if reason != "the first read is too late":
                 assert pool.submit(next, numbers).result(PATIENCE) == 0
             if reason == "the block fails":
@@ -450,6 +463,7 @@ def test_a_reading_thread_gets_an_error(stub, reason):
         reading = pool.submit(stub.add_up if reason == "the values are passed on" else sum, numbers)
         with pytest.raises(RuntimeError, match="inside their block"):
             reading.result(PATIENCE)
+    assert shop.events.get(timeout=PATIENCE) == "cancelled"
 
 
 def test_a_stream_explains_wrong_use(stub):
