@@ -110,6 +110,14 @@ def test_calls_about_other_keys_and_numbers_that_agree_by_chance_are_left_out() 
     ]
 
 
+def test_the_last_of_many_equal_answers_with_an_id_has_its_own_line() -> None:
+    reads = [call(at, "Store.read()", "'140827'") for at in range(9)]
+    assert lines_of("read() returned '140827'", *reads)[3:] == [
+        "* 0.0000 b serves Store.read() for a -> '140827'; 9 times until 8.0000",
+        "* 8.0000 b serves Store.read() for a -> '140827'",
+    ]
+
+
 def test_a_call_that_was_served_twice_is_shown_step_by_step_without_any_clue() -> None:
     retried = [
         TraceEntry(1.0, "a", "calls Peer.beat(0), attempt 1 at b", "call", 10**6),

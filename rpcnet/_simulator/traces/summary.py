@@ -22,7 +22,7 @@ from itertools import chain, islice, zip_longest
 from typing import TypeAlias, TypeVar
 
 from .calls import UNFINISHED, TracedCall, folded, traced_calls
-from .summary_lines import WORD, Line, call_line, entry_line, fault_lines, method_lines
+from .summary_lines import WORD, Line, call_line, entry_line, fault_lines, is_id, method_lines
 from .trace import TraceEntry
 
 T = TypeVar("T")
@@ -98,7 +98,7 @@ class _Story:
         self._log = [index for index, entry in enumerate(entries) if entry.kind == "log"]
         self._faults = fault_lines(entries)
         self._clues = _clues(message, {entry.node for entry in entries})
-        self._ids = [clue for clue in self._clues if not clue.isdigit()]
+        self._ids = [clue for clue in self._clues if is_id(clue)]
         self._calls_by_clue = {clue: self._calls_with(clue) for clue in self._clues}
         n_calls = Counter(call.method for call in self.all_calls)
         most_calls = max(n_calls.values(), default=0)
@@ -150,9 +150,11 @@ class _Story:
     def _calls_with(self, clue: str) -> list[TracedCall]:
         """Return the calls whose arguments or outcome contain a clue."""
         calls = [call for call in self._calls if _contains(call.values, clue)]
-        if not clue.isdigit():
-            return calls
-        # Numbers often agree by chance. They count as a first argument, or else beside an id, or else if rare.
+        if is_id(clue):
+            # The last repetition gets its own line, because the same answer may have become stale by then.
+            last_repetitions = [call.repetitions[-1] for call in calls if call.repetitions]
+            return sorted([*calls, *last_repetitions], key=lambda call: call.index)
+        # A small number counts as a first argument, or else beside an id, or else if it is rare.
         if as_first_argument := [call for call in calls if call.first_argument == clue]:
             return as_first_argument
         if beside_id := [call for call in calls if any(_contains(call.values, word) for word in self._ids)]:
@@ -187,7 +189,7 @@ class _Story:
         calls = self._calls_by_clue[clue]
         log = [index for index in self._log if _contains(self._entries[index].what, clue)]
         log = [index for index in log if self._entries[index].word != "raises"]
-        if len(calls) == 1 and not clue.isdigit():
+        if len(calls) == 1 and is_id(clue):
             return chain([self._steps(calls[0])], map(self._entry, _from_both_ends(log)))
         groups = _grouped(calls, lambda call: (call.method, call.server, bool(call.starts)))
         groups.sort(key=lambda group: not group[0].starts)

@@ -22,12 +22,18 @@ _MAX_ENTRY = 200
 _MAX_ARGUMENTS = 150
 _MAX_OUTCOME = 90
 _MAX_METHODS = 10
+_MAX_SMALL_DIGITS = 3
 _NOISE = re.compile(r" boot=\d+ inc=\d+ \w+")
 """The part of a membership event that the summary leaves out."""
 _QUOTED_FIELD = re.compile(r"(?<=[{ ])'([A-Za-z_]+)': ")
 _LATENCY = re.compile(r"Latency\(median=([^,]+),[^)]*\)")
 _LINK = re.compile(r"(\w+) (\S+) -> (\S+)((?: is .*)?)")
 """A fault of one link: the operation, the source, the destination, and the new value if there is one."""
+
+
+def is_id(clue: str) -> bool:
+    """Return whether a clue identifies something by itself. A small number does not, because it may agree by chance."""
+    return not clue.isdigit() or len(clue) > _MAX_SMALL_DIGITS
 
 
 def entry_line(entry: TraceEntry, clues: Collection[str]) -> str:
@@ -106,7 +112,7 @@ def _shortened(text: str, most: int, clues: Collection[str]) -> str:
     end = len(text) - quarter
     for word in WORD.finditer(text):
         is_cut_out = word.end() > 3 * quarter and word.start() < end
-        if is_cut_out and word[0] in clues and not word[0].isdigit():
+        if is_cut_out and word[0] in clues and is_id(word[0]):
             around = text[word.start() - quarter // 2 : min(word.end() + quarter, end)]
             return f"{text[: 2 * quarter]}...{around}...{text[end:]}"
     return f"{text[: 3 * quarter]}...{text[end:]}"
