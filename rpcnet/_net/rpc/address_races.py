@@ -25,6 +25,7 @@ from typing import Generic, Protocol, TypeVar
 
 import attrs
 import trio
+from trio.lowlevel import enable_ki_protection
 
 _HEAD_START = 1.0
 """Seconds before the next address is tried. A handshake has sent its first packet three times by then."""
@@ -94,6 +95,7 @@ class AddressRaces(Generic[H]):
             if not (rival.was_open or rival.is_closed):
                 rival.abandon("the dial has ended")
 
+    @enable_ki_protection
     async def run(self) -> None:
         """Start each rival when it is due, until cancelled."""
         while True:

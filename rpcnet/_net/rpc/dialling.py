@@ -63,7 +63,7 @@ from rpcnet._net.addresses import Address, is_literal, parse_address
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.connection import IDLE_MESSAGE
 from rpcnet._net.quic.endpoint import CLOSE_HANDSHAKE_TIMEOUT, CloseKind, LinkClosed, QuicEndpoint
-from rpcnet._net.udp.host_names import BRIEF, LOOKUP_TIMEOUT, HostNames, Patience, includes_lookups, unresolved
+from rpcnet._net.udp.host_names import LOOKUP_TIMEOUT, HostNames, includes_lookups, patience_for, unresolved
 from rpcnet._net.udp.routes import NoRouteError
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import RpcConfig
@@ -503,7 +503,7 @@ class Dialler:
         timeout = self._config.connect_timeout
         next_pause = pause  # It differs from the caller's `pause` only after a refusal by a busy server; see below.
         # The outer scope limits the total time. The inner scope, `limit`, is `connect_timeout`. `_resolve_for_dial`
-        # stops its clock during a DNS lookup, unless the timeout `includes_lookups`.
+        # usually stops its clock during a DNS lookup.
         with trio.move_on_after(timeout + LOOKUP_TIMEOUT), trio.move_on_after(timeout) as limit:
             while True:
                 try:
@@ -766,7 +766,7 @@ class Dialler:
                     address = (await self._names.wait_moved(host, address[0]), port)
                 if interval.cancelled_caught:
                     with suppress(OSError):  # Without a new address, the previous address is tried again.
-                        address = await self._resolve(key, turn, BRIEF)
+                        address = await self._resolve(key, turn)
                 # The steps above may have ended without noticing that the dial is over, and no spare may start then.
                 await trio.lowlevel.checkpoint_if_cancelled()
                 if first.is_answered or (spare is not None and spare.is_answered):
@@ -817,9 +817,11 @@ class Dialler:
         failures = self.redialling.failures(key)
         timeout = self._config.connect_timeout
         # A member has to prove its unique name, so no other server at its former address can get its calls.
-        patience = Patience.of(timeout, fears_former_server=not self._is_member(key))
+        patience = 0.0 if self._is_member(key) else patience_for(timeout)
+        # With a known address, the wait for DNS is limited anyway, and the handshake still needs its time afterwards.
+        is_lookup_timed = includes_lookups(timeout) and not self._names.has_address(host)
         try:
-            with nullcontext() if is_literal(host) or includes_lookups(timeout) else _stopped(limit):
+            with nullcontext() if is_literal(host) or is_lookup_timed else _stopped(limit):
                 return await self._resolve(key, failures, patience)
         except OSError as error:
             problem = str(error) if isinstance(error, NoRouteError) else unresolved(host, error)
@@ -831,7 +833,7 @@ class Dialler:
                 self.redialling.failed(key, unknown, trio.current_time())
             raise unknown from error
 
-    async def _resolve(self, key: DialKey, turn: int, patience: Patience) -> Address:
+    async def _resolve(self, key: DialKey, turn: int, patience: float = 0.0) -> Address:
         """Return the address for a handshake after ``turn`` failed handshakes, or raise ``OSError``."""
         host, port = parse_address(key[0])
         if trio.current_time() < self._routed_until.get(host, 0.0):  # `host` is an IP address that was just checked.

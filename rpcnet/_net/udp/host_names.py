@@ -73,7 +73,7 @@ async def look_up(host: str, environment: Environment) -> list[str]:
 
 
 def includes_lookups(connect_timeout: float) -> bool:
-    """Return whether DNS lookups count towards a ``connect_timeout``.
+    """Return whether the lookup of a name without a known address counts towards a ``connect_timeout``.
 
     A resolver with one dead name server would use up the default timeout, so lookups usually have their own time. But
     a program that has chosen a shorter timeout wants to fail quickly.
@@ -86,27 +86,11 @@ def unresolved(host: str, why: object = "the DNS lookup has no answer yet") -> s
     return f"{host} does not resolve: {why}"
 
 
-@attrs.frozen
-class Patience:
-    """How long a connection waits for a lookup before it uses the last known addresses.
-
-    The seconds count from the start of the lookup, which all its callers share.
-    """
-
-    least: float = _LATE_AFTER
-    """The wait for the lookup's first result, even if the caller's deadline is near."""
-    most: float = 0.0
-    """The wait for an answer if the caller's deadline allows it."""
-
-    @classmethod
-    def of(cls, connect_timeout: float, *, fears_former_server: bool) -> Patience:
-        """Return the patience of a dial; ``fears_former_server`` if a server at an old address could accept calls."""
-        least = min(_LATE_AFTER, connect_timeout / 2)
-        return cls(least, max(connect_timeout, _DEAD_SERVER_SECONDS) if fears_former_server else 0.0)
-
-
-BRIEF = Patience()
-"""The patience of a connection to which an outdated address does no harm."""
+def patience_for(connect_timeout: float) -> float:
+    """Return how long a dial waits for DNS if a former server at the last known address could accept its calls."""
+    if includes_lookups(connect_timeout):
+        return connect_timeout
+    return max(connect_timeout, _DEAD_SERVER_SECONDS)
 
 
 @attrs.define(eq=False)
@@ -159,8 +143,11 @@ class Lookups:
         """Record the IP addresses that a lookup has found."""
         self._known.renew(host, _Answer(found, trio.current_time()))
 
-    async def addresses_of(self, host: str, patience: Patience = BRIEF) -> Sequence[str]:
+    async def addresses_of(self, host: str, patience: float = 0.0) -> Sequence[str]:
         """Look a name up; return its last known addresses if DNS is slow or down for longer than ``patience``.
+
+        The seconds of ``patience`` count from the start of the lookup, which all its callers share. They end early if
+        the caller's deadline is near. But the first result of a lookup always gets ``_LATE_AFTER`` seconds.
 
         Raises:
             OSError: the name is unknown, or the resolver does not answer and no address is known.
@@ -170,7 +157,7 @@ class Lookups:
         if known is None:  # There is nothing to fall back on, so wait for the lookup however long it takes.
             await lookup.is_over.wait()
         elif known.is_in_doubt or trio.current_time() < known.received_at + _RECENT_SECONDS:
-            await _wait_patiently(lookup, Patience(patience.least))
+            await _wait_patiently(lookup, patience=0.0)
         else:
             try:
                 await _wait_patiently(lookup, patience)
@@ -212,6 +199,10 @@ class Lookups:
     def is_looking_up(self, host: str) -> bool:
         """Return whether a lookup of a name is in progress."""
         return host in self._lookups
+
+    def has_address(self, host: str) -> bool:
+        """Return whether an earlier lookup of a name has succeeded."""
+        return host in self._known
 
     def awaits_first_answer(self, host: str) -> bool:
         """Return whether a lookup of a name is in progress, and no earlier address is known."""
@@ -278,11 +269,11 @@ class Lookups:
         return is_temporary and trio.current_time() < lookup.begun_at + LOOKUP_TIMEOUT
 
 
-async def _wait_patiently(lookup: _Lookup, patience: Patience) -> None:
+async def _wait_patiently(lookup: _Lookup, patience: float) -> None:
     """Wait until a lookup is over, or until it is time for the last known addresses."""
     begun_at = lookup.begun_at
-    give_up_at = min(begun_at + patience.most, trio.current_effective_deadline() - _HANDSHAKE_SECONDS)
-    with trio.move_on_at(max(give_up_at, begun_at + patience.least)):
+    give_up_at = min(begun_at + patience, trio.current_effective_deadline() - _HANDSHAKE_SECONDS)
+    with trio.move_on_at(max(give_up_at, begun_at + _LATE_AFTER)):
         await lookup.has_result.wait()
     if not lookup.is_over.is_set():
         # Queries that keep failing mean an outage, which even a caller with a long timeout should not sit out.
@@ -343,7 +334,7 @@ class HostNames(Lookups):
         """Record the addresses of an answer that the port can use."""
         super().remember(host, self._usable(found))
 
-    async def resolve(self, host: str, turn: int = 0, patience: Patience = BRIEF) -> str:
+    async def resolve(self, host: str, turn: int = 0, patience: float = 0.0) -> str:
         """Return an IP address of a host. A checkpoint.
 
         If ``host`` is an IP address, it is returned itself, with this machine's interface if it is link-local.
@@ -351,7 +342,7 @@ class HostNames(Lookups):
         Args:
             host: a name or an IP address.
             turn: the number of earlier attempts. Each attempt gets the next address of the name.
-            patience: how long to wait for DNS if the name has known addresses.
+            patience: seconds to wait for DNS if the name has known addresses; see :meth:`addresses_of`.
 
         Raises:
             OSError: the name is unknown, or the resolver does not answer and no address is known.

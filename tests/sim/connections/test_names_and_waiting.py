@@ -328,7 +328,10 @@ async def repair_after(dns: Dns, seconds: float) -> None:
 
 @pytest.mark.parametrize(
     ("delay", "outage", "connect_timeout"),
-    [(1.5, 0, 5), (DEAD_FIRST_SERVER, 0, 5), (0, 0.1, 5), (0, 3, 5), (1.5, 0, 3), (15, 0, 20)],
+    [
+        *[(1.5, 0, 5), (DEAD_FIRST_SERVER, 0, 5), (0, 0.1, 5), (0, 3, 5), (15, 0, 20)],
+        *[(2.5, 0, 3), (0.7, 0, 1), (0, 0.2, 1), (0.7, 0, 0.3)],
+    ],
 )
 def test_a_slow_or_failed_lookup_sends_no_call_to_the_former_server(
     dns: Dns, delay: float, outage: float, connect_timeout: float
@@ -347,7 +350,7 @@ def test_a_slow_or_failed_lookup_sends_no_call_to_the_former_server(
 
 @pytest.mark.parametrize("delay", [0.0, math.inf])
 @pytest.mark.parametrize(
-    ("connect_timeout", "timeout", "seconds"), [(5, 2, 1.1), (5, None, 6.1), (1, None, 0.6), (3, None, 2.1)]
+    ("connect_timeout", "timeout", "seconds"), [(5, 2, 1.1), (5, None, 6.1), (1, None, 1.1), (3, None, 3.1)]
 )
 def test_the_last_address_is_used_in_time_for_the_call(
     dns: Dns, delay: float, connect_timeout: float, timeout: float | None, seconds: float
@@ -360,6 +363,20 @@ def test_the_last_address_is_used_in_time_for_the_call(
             begun = trio.current_time()
             assert await connection.stub(Work, timeout=timeout).once("key", 0.0) == "former"
             assert trio.current_time() - begun < seconds
+
+    play(scenario)
+
+
+def test_a_handshake_with_the_last_address_gets_all_of_a_short_connect_timeout(dns: Dns) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        await serve(nursery, cluster, bind=ADDRESS)
+        once = rpcnet.RetryPolicy(max_attempts=1)
+        async with rpcnet.connect(NAMED, security=cluster.security, config=HASTY, retry=once) as connection:
+            await trio.sleep(10)
+            assert not connection.is_connected
+            cluster.set_latency(None, None, 0.4, 0.4)
+            dns.delay = math.inf
+            assert await connection.stub(Work).once("key", 0.0) == "server"
 
     play(scenario)
 
