@@ -155,6 +155,7 @@ class Lookups:
         known = self._known.get(host)
         lookup = await self._begin_lookup(host)
         if known is None:  # There is nothing to fall back on, so wait for the lookup however long it takes.
+            await lookup.has_result.wait()  # Without this checkpoint, the saved seeds of simulations give other runs.
             await lookup.is_over.wait()
         elif known.is_in_doubt or trio.current_time() < known.received_at + _RECENT_SECONDS:
             await _wait_patiently(lookup, patience=0.0)
