@@ -5,9 +5,9 @@ A message is *bulky* if it has so many objects that converting it would block th
 
 The rules of this file:
 
-* One run of Trio uses at most three threads for this: one for encoding, one for decoding very long messages, and one
-  for decoding shorter messages. More threads would only compete for the interpreter lock, and each thread holds the
-  intermediate data of its message.
+* One run of Trio uses at most four threads for this: one for encoding, and one each for decoding short, ordinary and
+  very long messages, so that a message does not wait for a much longer one. More threads would only compete for the
+  interpreter lock, and each thread holds the intermediate data of its message.
 * Other tasks may change a value while it waits for its thread, so its outer containers are copied first.
 * A cancelled task returns immediately. Its thread stops the next time that the codec checks ``is_abandoned``.
 """
@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from rpcnet._core.codec.bulky import Bulky, is_abandoned, is_bulky
+from rpcnet._core.codec.bulky import BULKY_BYTES, Bulky, is_abandoned, is_bulky
 from rpcnet._core.codec.private_copies import OuterCopy
 from rpcnet._util.threads import run_without_cycles
 
@@ -67,6 +67,8 @@ async def decode_in_thread(decode: Callable[[bytes], T], body: bytes) -> T:
     """Decode a bulky message. A checkpoint."""
     if len(body) > _LONG_BYTES:
         return await _run("decode long", functools.partial(_without_full_collections, decode, body))
+    if len(body) <= BULKY_BYTES:  # Only the JSON of protobuf messages is bulky at this size.
+        return await _run("decode short", functools.partial(decode, body))
     return await _run("decode", functools.partial(decode, body))
 
 

@@ -511,3 +511,19 @@ def test_only_json_for_a_method_with_messages_is_bulky_at_a_small_size(codec_of)
     assert codec_of(list[Product]).are_arguments_bulky(body)
     assert not codec_of(list[str]).are_arguments_bulky(body)
     assert not codec_of(list[Product]).is_request_bulky(body)  # The method has no stream.
+
+
+def test_a_class_beside_the_messages_keeps_its_code_in_the_event_loop(codec_of):
+    @dataclasses.dataclass
+    class Customer:
+        name: str
+
+    assert not codec_of(tuple[Customer, Product]).are_arguments_bulky(embed(b" " * 9_000))
+
+
+def test_json_for_an_uploaded_message_is_bulky_at_a_small_size():
+    method = MethodDefinition("m", "S", Shape.CLIENT_STREAMING, (), None, idempotent=False, requests=Product)
+    codec = compile_method(method, max_depth=32, max_bytes=LIMIT, engine=None)
+    body = embed(b" " * 9_000)
+    assert codec.is_request_bulky(body)
+    assert not codec.are_arguments_bulky(body)

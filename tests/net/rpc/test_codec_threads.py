@@ -1,13 +1,16 @@
-"""Decoding a long message defers full garbage collections, and does not change the collector's settings."""
+"""Which messages share a thread for decoding, and how a long message defers full garbage collections."""
 
 from __future__ import annotations
 
 import gc
 import sys
+import threading
 import weakref
 
 import pytest
+import trio
 
+from _stepping import PATIENCE
 from rpcnet._net.rpc import codec_threads
 from rpcnet._net.rpc.codec_threads import decode_in_thread
 
@@ -38,6 +41,21 @@ async def test_objects_that_the_application_has_frozen_stay_frozen() -> None:
     gc.freeze()
     await decode_in_thread(many_objects, LONG)
     assert gc.get_freeze_count() > 0
+
+
+async def test_a_short_message_does_not_wait_for_a_longer_one() -> None:
+    has_started = trio.Event()
+    may_end = threading.Event()
+
+    def decode_slowly(_body: bytes) -> None:
+        trio.from_thread.run_sync(has_started.set)
+        assert may_end.wait(PATIENCE)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(decode_in_thread, decode_slowly, bytes(1 << 20))
+        await has_started.wait()
+        assert await decode_in_thread(len, bytes(9_000)) == 9_000
+        may_end.set()
 
 
 class Cycle:
