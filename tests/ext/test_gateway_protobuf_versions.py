@@ -102,6 +102,40 @@ async def test_a_new_field_does_not_move_a_call_away_from_the_owner_of_its_key()
             assert response.status_code == (400 if owner == "old" else 200)
 
 
+@in_asyncio
+async def test_a_refusal_stands_if_the_workers_of_a_version_cannot_be_reached():
+    gateway = Gateway(["Notes"])
+    async with (
+        node_of(notes("old", "text")) as old,
+        node_of(notes("new", "text", "language", version=2), seeds=[old.address]) as new,
+        gateway.serving(old.client),
+        client_of(gateway) as http,
+    ):
+        await until(lambda: gateway.workers() == {"Notes": 2})
+        await http.get("/openapi.json")
+        await new.drain()  # The gateway only learns of that by gossip, and so still tries this node's version.
+        assert (await http.post("/Notes/put", json={"request": {"colour": "red"}})).status_code == 400
+
+
+@in_asyncio
+async def test_a_handler_that_refuses_its_arguments_is_not_called_again():
+    runs = []
+
+    def strict(version):
+        @rpcnet.service(version=version)
+        class Notes:
+            @rpcnet.rpc
+            async def put(self) -> None:
+                runs.append(version)
+                raise rpcnet.InvalidArgument("a nested call was refused", never_ran=True)
+
+        return Notes()
+
+    async with served(strict(1), strict(2)) as http:
+        assert (await http.post("/Notes/put", json={})).status_code == 400
+    assert len(runs) == 1
+
+
 @pytest.mark.parametrize("name", ["Table", "Series", "float32"])
 @in_asyncio
 async def test_a_class_without_a_module_works_whatever_its_name(name):
@@ -167,6 +201,10 @@ async def test_only_long_json_of_messages_is_parsed_in_a_thread(is_asyncio, pars
         async def post(self, request: Letter) -> int:
             return len(request.text)
 
+        @rpcnet.rpc
+        async def attach(self, letter: Letter, request: note | None = None) -> int:
+            return len(letter.text)
+
     loop_thread = threading.current_thread()
     async with served(Notes()) as http:
         for size in (7_000, 9_000):
@@ -174,6 +212,7 @@ async def test_only_long_json_of_messages_is_parsed_in_a_thread(is_asyncio, pars
             assert (await http.post("/Notes/put", json={"request": request})).json() == size
             assert (await http.post("/Notes/put_in_thread", json={"request": [request]})).json() == size
             assert (await http.post("/Notes/post", json={"request": request})).json() == size
+            assert (await http.post("/Notes/attach", json={"letter": request})).json() == size
         assert [thread is loop_thread for thread in parsing_threads] == [True, True, False, False]
         assert set(validating_threads) == {loop_thread}
         response = await http.post("/Notes/put", json={"request": {"colour": "a" * 9_000}})

@@ -8,6 +8,7 @@ have no *worker* at the moment, which is a node that offers it. And during an up
     _wait_for_worker    repeats the attempt while the service has no worker; only with `wait_for_worker`
     _try_versions       goes through the versions of the method
     _try                reads the arguments for one version, makes the call, and sends the response
+    _try_own_workers    after a refusal, runs `_try` once more, only on the workers of that version
 
 The rules of this file:
 
@@ -297,12 +298,26 @@ class Exchange:
             if not self._may_repeat(error):
                 # If the error is about an item of an uploaded stream, `with_line` names the line of that item.
                 raise self.request.with_line(error) from None
+            errors[method] = error  # The node has rejected the arguments, but another version may accept them.
             # A call with a key stays with the owner of that key, because only the owner has the key's state.
-            may_move = not excluded and method.description.key is None
-            if may_move and (others := self._backend.require_catalog().other_workers(method)):
-                await self._try(method, metadata, errors, others)  # The refusal may have come from one of these.
-            else:
-                errors[method] = error  # This version has rejected the arguments, but another version may accept them.
+            if not excluded and method.description.key is None:
+                await self._try_own_workers(method, metadata, errors)
+
+    async def _try_own_workers(
+        self, method: Method, metadata: Mapping[str, str], errors: dict[Method, Exception]
+    ) -> None:
+        """Repeat a refused call on the workers of its version, if the refusal may have come from another worker."""
+        others = self._backend.require_catalog().other_workers(method)
+        if not others:
+            return
+        refusal = errors.pop(method)
+        try:
+            await self._try(method, metadata, errors, others)
+        except rpcnet.Unavailable as error:
+            if not self._may_repeat(error):
+                raise
+            # In every upgrade, the last worker of a version stops. An invalid request must still get its 400 then.
+            errors[method] = refusal
 
     async def _call_unless_overloaded(self, function: Callable[..., Awaitable[object]], args: list[Any]) -> object:
         """Make a call without streams, unless its client would give up before the answer.
