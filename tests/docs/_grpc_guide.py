@@ -122,12 +122,12 @@ class Echo:
 
 
 @contextlib.asynccontextmanager
-async def bridged(service, contract=Echo, message=Query):
+async def bridged(service, contract=Echo, message=Query, node_name=None):
     """Yield gRPC's callable for each method, by name. The bridge passes on objects of the class `message`."""
     described = descriptor(message)
     async with rpcnet.ext.asyncio.Node(services=[service], config=rpcnet.NodeConfig(rpc=limits())) as node:
         server = grpc.aio.server()
-        defined("add_bridge")(server, described, node.stub(contract, node=node.name))
+        defined("add_bridge")(server, described, node.stub(contract, node=node_name or node.name))
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
         try:
@@ -186,6 +186,16 @@ async def test_every_shape_returns_its_status():
                 await ids_from(start(methods, name, CRASH))
             assert failure.value.code() is grpc.StatusCode.INTERNAL
             assert "a secret" not in failure.value.details()
+
+
+@in_asyncio
+async def test_a_service_without_workers_is_unavailable():
+    async with bridged(Echo(), node_name="gone") as methods:
+        for name in SHAPES:
+            with pytest.raises(grpc.RpcError) as failure:
+                await ids_from(start(methods, name, 7))
+            assert failure.value.code() is grpc.StatusCode.UNAVAILABLE
+            assert "gone" not in failure.value.details()
 
 
 @pytest.mark.parametrize("name", SHAPES)
