@@ -5,22 +5,16 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from functools import partial
 
 import pytest
 import trio
 
-import rpcnet
-from _fault_search import search
 from examples.coordinator_workers import director, worker
 from examples.hierarchy import member
 from examples.hierarchy.routing import Router
 from examples.p2p_cache import node as cache_node
-from examples.p2p_cache.cache import Cache, Delete, Outcome
-from examples.p2p_cache.cache.contract import Applied
-from rpcnet.testing import FaultSchedule, Loss, Partition, Pause, SimulatedCluster, SimulatedNode, run
-from rpcnet.testing.strategies import fault_schedules
+from examples.p2p_cache.cache import Cache
+from rpcnet.testing import SimulatedCluster, SimulatedNode
 
 pytestmark = [pytest.mark.slow, pytest.mark.untraced]
 
@@ -87,9 +81,6 @@ async def test_a_region_is_reachable_after_its_leader_was_bounced(simulated_clus
 
 # --- the cache
 
-WITHOUT_CRASHES = fault_schedules(nodes=3, seconds=30, kinds=(Pause, Partition, Loss))
-"""A node that is cut off has the only copy of its tombstones, so the cache promises nothing if it also crashes."""
-
 
 async def spawn_caches(cluster: SimulatedCluster) -> list[SimulatedNode]:
     common = {"seed": [f"{name}:7946" for name in "abc"], "replicas": 2, "megabytes": 64, "memcached": 0}
@@ -123,56 +114,3 @@ async def test_a_cache_operation_does_not_join_the_cluster(simulated_cluster) ->
     await trio.sleep(5)
     assert await cache_of(a).get("key") == b"value"
     assert {peer.name for peer in a.node.registry.nodes()} == {"a", "b", "c"}
-
-
-async def deletions(cluster: SimulatedCluster, schedule: FaultSchedule) -> None:
-    hosts, deleted = await spawn_caches(cluster), []
-    keys = [f"key{number}" for number in range(150)]
-    await cache_of(hosts[0]).set_many(dict.fromkeys(keys, b"old"))
-
-    async def delete(host: SimulatedNode, own_keys: list[str]) -> None:
-        for step in range(10):
-            await trio.sleep(3)
-            some = own_keys[step::10]
-            with suppress(rpcnet.Unavailable, rpcnet.NoWorkers):
-                results = zip(some, await cache_of(host).apply([Delete(key) for key in some]), strict=True)
-                deleted.extend(key for key, result in results if result.outcome in (Outcome.DONE, Outcome.ABSENT))
-
-    async with trio.open_nursery() as nursery:
-        for number, host in enumerate(hosts):
-            nursery.start_soon(cluster.run_on, host, delete, host, keys[number::3])
-        await cluster.play(schedule)
-        nursery.cancel_scope.cancel()
-    await cluster.converged(within=60)
-    await trio.sleep(10)
-    assert not await cache_of(hosts[0]).get_many(deleted), "deleted keys have returned"
-
-
-def remove_tombstones_of_absent_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    def apply(self, live, version, correct=Delete.apply):
-        return Applied(Outcome.ABSENT) if live is None else correct(self, live, version)
-
-    monkeypatch.setattr(Delete, "apply", apply)
-
-
-def test_deleted_keys_return_after_a_partition_only_without_tombstones(monkeypatch) -> None:
-    scenario = partial(deletions, schedule=FaultSchedule(3, [Partition(0, (1, 2), 25)]))
-    run(scenario)
-    remove_tombstones_of_absent_keys(monkeypatch)
-    with pytest.raises(AssertionError, match="have returned"):
-        run(scenario)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.timeout(900)
-def test_the_search_finds_the_returning_keys(monkeypatch) -> None:
-    remove_tombstones_of_absent_keys(monkeypatch)
-    found = search(deletions, WITHOUT_CRASHES, "have returned")
-    assert found.schedule is not None
-    assert 1 <= len(found.schedule.faults) <= 2
-
-
-@pytest.mark.release
-@pytest.mark.timeout(900)
-def test_the_search_passes_the_cache() -> None:
-    assert search(deletions, WITHOUT_CRASHES).tried == 100

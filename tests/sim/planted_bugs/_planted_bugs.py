@@ -19,7 +19,7 @@ import trio
 
 import rpcnet
 import rpcnet.ext.asyncio
-from rpcnet.testing import on_exit
+from rpcnet.testing import FaultSchedule, HostGone, SimulatedCluster, on_exit
 
 HOSTS = ("a", "b", "c")
 log = logging.getLogger("app")
@@ -307,3 +307,20 @@ class Cache:
     async def invalidate(self, key: str, version: int) -> None:
         self.store.invalidated[key] = max(version, self.store.invalidated.get(key, 0))
         self.store.cached.pop(key, None)
+
+
+# --- the scenario
+
+IN_ASYNCIO = (LateReservation, LateFill)
+
+
+async def scenario(program: type, cluster: SimulatedCluster, *, is_corrected: bool, schedule: FaultSchedule) -> None:
+    application = program(is_corrected)
+    for name in HOSTS:
+        await cluster.spawn(application.main, name, name=name, asyncio=program in IN_ASYNCIO)
+    await cluster.converged()
+    await cluster.play(schedule)
+    await cluster.converged(within=60)
+    may_be_suspected = any(isinstance(fault, HostGone) for fault in schedule.faults)  # and not yet declared failed
+    await trio.sleep(15 if may_be_suspected else 6)
+    application.check()

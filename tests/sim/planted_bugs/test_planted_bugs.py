@@ -1,13 +1,12 @@
-"""The search of the manual finds eight planted bugs, and passes their corrections. ``--release -s`` prints its cost."""
+"""Known faults reveal the planted bugs of the small programs and the cache, and ``fault_schedules`` shrinks them."""
 
 from __future__ import annotations
 
 from functools import partial
 
+import _cache
 import pytest
-import trio
 from _planted_bugs import (
-    HOSTS,
     DoubleCharge,
     ExpiredLease,
     LateFill,
@@ -16,15 +15,17 @@ from _planted_bugs import (
     MissedRestart,
     StaleLock,
     TwoLeaders,
+    scenario,
 )
 
 from _fault_search import search
-from rpcnet.testing import Bounce, FaultSchedule, HostGone, Partition, Pause, SimulatedCluster, SlowLink, run
+from rpcnet.testing import Bounce, FaultSchedule, HostGone, Partition, Pause, SlowLink, run
 from rpcnet.testing.strategies import fault_schedules
 
 pytestmark = [pytest.mark.slow, pytest.mark.untraced]
 
 SCHEDULES = fault_schedules(nodes=3, seconds=30)
+WITHOUT_CRASHES = fault_schedules(nodes=3, seconds=30, kinds=_cache.KINDS)
 SLOW_RING = [SlowLink(14 * turn, turn % 3, (turn + 1) % 3, 3, 13) for turn in range(4)]
 BUGS = {
     DoubleCharge: ("charged twice", [Bounce(0.5, 0), Bounce(0.5, 1)]),
@@ -42,18 +43,6 @@ RACES = {
     LateFill: r"(?s)read: \(('\S+'), (\d+).*serves Cache.invalidate\(\1.*serves Cache.fill\(\1, \2\)",
 }
 """The asyncio programs, and the competing calls that their reports show."""
-
-
-async def scenario(program: type, cluster: SimulatedCluster, *, is_corrected: bool, schedule: FaultSchedule) -> None:
-    application = program(is_corrected)
-    for name in HOSTS:
-        await cluster.spawn(application.main, name, name=name, asyncio=program in RACES)
-    await cluster.converged()
-    await cluster.play(schedule)
-    await cluster.converged(within=60)
-    may_be_suspected = any(isinstance(fault, HostGone) for fault in schedule.faults)  # and not yet declared failed
-    await trio.sleep(15 if may_be_suspected else 6)
-    application.check()
 
 
 def test_a_lost_host_is_replaced_before_the_check() -> None:
@@ -87,3 +76,24 @@ def test_the_search_finds_the_bug_and_shrinks_it_to_two_faults(program: type) ->
 @pytest.mark.parametrize("program", BUGS)
 def test_the_search_passes_the_corrected_program(program: type) -> None:
     assert search(partial(scenario, program, is_corrected=True), SCHEDULES).tried == 100
+
+
+def test_deleted_keys_return_after_a_partition_only_without_tombstones() -> None:
+    schedule = FaultSchedule(3, [Partition(0, (1, 2), 25)])
+    run(partial(_cache.scenario, schedule=schedule, bug=None))
+    with pytest.raises(AssertionError, match=_cache.SYMPTOM):
+        run(partial(_cache.scenario, schedule=schedule, bug=_cache.Bug.NO_TOMBSTONE))
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(900)
+def test_the_search_finds_the_returning_keys() -> None:
+    found = search(partial(_cache.scenario, bug=_cache.Bug.NO_TOMBSTONE), WITHOUT_CRASHES, _cache.SYMPTOM)
+    assert found.schedule is not None
+    assert 1 <= len(found.schedule.faults) <= 2
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+def test_the_search_passes_the_cache() -> None:
+    assert search(partial(_cache.scenario, bug=None), WITHOUT_CRASHES).tried == 100

@@ -1,0 +1,54 @@
+"""``random_schedule`` finds the planted bugs, and raises no alarm on the correct programs. CI only replays seeds."""
+
+from __future__ import annotations
+
+import pytest
+from _catalogue import BUGGY, CORRECT
+from _searches import finding, found_seeds, run_seed, search_seeds
+
+import rpcnet
+from rpcnet._net.quic.engines import engine_name
+
+pytestmark = [pytest.mark.slow, pytest.mark.untraced]
+
+RECORD = "python tests/sim/planted_bugs/planted.py record"
+
+
+@pytest.fixture
+def native_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A seed gives another run on each engine. The recorded seeds and the time limit are for the native engine."""
+    monkeypatch.setenv("RPCNET_ENGINE", "native")
+    try:
+        engine_name()
+    except rpcnet.ConfigError as error:
+        pytest.skip(str(error))
+
+
+@pytest.mark.parametrize("name", BUGGY)
+def test_the_recorded_seed_reveals_the_bug(name: str, native_engine: None) -> None:
+    seeds = found_seeds()
+    assert name in seeds, f"this bug is new; run: {RECORD} {name}"
+    if seeds[name] is None:
+        pytest.skip("the search misses this bug")
+    assert finding(BUGGY[name], seeds[name]), f"if a change to rpcnet has changed the runs, run: {RECORD} {name}"
+
+
+@pytest.mark.parametrize("name", CORRECT)
+def test_the_correct_program_passes_a_seed_that_reveals_its_bug(name: str) -> None:
+    seeds = found_seeds()
+    own_seeds = (seed for bug, seed in seeds.items() if bug.partition(".")[0] == name and seed is not None)
+    run_seed(CORRECT[name], next(own_seeds, 0))
+
+
+@pytest.mark.exhaustive
+def test_the_search_finds_nine_of_ten_bugs_within_a_minute_each(native_engine: None) -> None:
+    missed = [name for name, program in BUGGY.items() if not search_seeds(program).is_found]
+    assert len(missed) <= len(BUGGY) / 10, missed
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("first", range(0, 500, 100))
+@pytest.mark.parametrize("name", CORRECT)
+def test_the_search_raises_no_alarm_on_the_correct_program(name: str, first: int) -> None:
+    for seed in range(first, first + 100):
+        run_seed(CORRECT[name], seed)
