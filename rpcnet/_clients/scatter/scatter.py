@@ -2,12 +2,12 @@
 
 Two tasks take part. The *calling task* (:meth:`ManyCalls.run`) takes the items and makes the calls. The *reader* is the
 application's task, which iterates over :class:`ScatterResults`. Between them is the *window* (``window.py``), which
-limits the items in progress, and keeps a ``Slot`` with the state of each::
+limits the items in progress, and keeps an ``ItemRecord`` with the state of each::
 
     items -> calling task -> window.add -> the call -> window.finish -> window.take -> reader
 
 The window's *farm* (``farm.py``) follows how many calls the workers can take, which decides the size of the window. A
-worker has a *slot* for each call that it can run at a time; those slots are unrelated to the class ``Slot``.
+worker has a *slot* for each call that it can run at a time.
 
 The rules of this file:
 
@@ -68,7 +68,7 @@ from rpcnet.selectors import Selector
 
 from .farm import current_farm
 from .function import ScatteredFunction, check_no_retry, is_function, name_of, without_arguments
-from .window import LatestResult, ScatterWindow, Slot
+from .window import ItemRecord, LatestResult, ScatterWindow
 
 logger = logging.getLogger("rpcnet.client")
 _CALLS_PER_TURN = 32
@@ -106,7 +106,7 @@ class ManyCalls(ABC):
         self.window: ScatterWindow = window
         self._in_thread = in_thread
         self._is_over = False
-        self._pending: dict[Attempt[Any], Slot] = {}
+        self._pending: dict[Attempt[Any], ItemRecord] = {}
         """The calls in flight that have no task."""
         self._readable = ParkingLot()
         """Where the reader waits for a result."""
@@ -127,12 +127,12 @@ class ManyCalls(ABC):
         """Let the farm, which follows the capacity of the workers, know what is called."""
 
     @abstractmethod
-    def _begin(self, slot: Slot, deadline: float) -> None:
+    def _begin(self, record: ItemRecord, deadline: float) -> None:
         """Start the call of an item."""
 
-    def _slot_for(self, item: object, may_block: bool = False) -> Slot:  # noqa: FBT001, FBT002 - for speed
-        """Return the slot of an item. ``may_block`` is True outside the event loop."""
-        return Slot(item)
+    def _record_for(self, item: object, may_block: bool = False) -> ItemRecord:  # noqa: FBT001, FBT002 - for speed
+        """Return the record of an item. ``may_block`` is True outside the event loop."""
+        return ItemRecord(item)
 
     # --- for the reader
 
@@ -142,14 +142,14 @@ class ManyCalls(ABC):
         while not (self.window.is_ready or self._is_over):
             await self._readable.park()
 
-    def take(self) -> Slot | None:
+    def take(self) -> ItemRecord | None:
         """Return the next item if it has a result, and wake the calling task, which now has room for another item."""
-        slot = self.window.take()
-        if slot is None:
+        record = self.window.take()
+        if record is None:
             self._stop_if_failed()  # `take` also decodes the result, and an error in that may have ended the `scatter`.
         elif self._is_calling_task_parked:
             self._wake_calling_task()
-        return slot
+        return record
 
     # --- the calling task
 
@@ -184,26 +184,26 @@ class ManyCalls(ABC):
     async def _take_items(self, items: list[Any]) -> None:
         """Make the calls, in the way that suits the kind of iterable."""
         if isinstance(items[0], AsyncIterable):
-            # Usually this returns `_slot_for` unchanged. But an asyncio generator runs in another task, and could
-            # change an item before this task gets it. So that task is made to call `_slot_for` as soon as an item is
-            # yielded, and the returned function only converts the items that have no slot yet.
-            slot_for = converting_at_source(items[0], self._slot_for)
-            await self._call_each(self._counted(items), slot_for)
+            # Usually this returns `_record_for` unchanged. But an asyncio generator runs in another task, and could
+            # change an item before this task gets it. So that task is made to call `_record_for` as soon as an item is
+            # yielded, and the returned function only converts the items that have no record yet.
+            record_for = converting_at_source(items[0], self._record_for)
+            await self._call_each(self._counted(items), record_for)
         elif is_in_memory(items[0]):
             self._is_in_memory = True
-            await self._call_each(each_of(self._counted(items)), self._slot_for)
+            await self._call_each(each_of(self._counted(items)), self._record_for)
         elif not has_real_threads() or not self._uses_thread(items[0]):
-            await self._call_each(_with_checkpoints(self._counted(items)), self._slot_for)
+            await self._call_each(_with_checkpoints(self._counted(items)), self._record_for)
         else:
             # The thread takes as many items in one go as the window has room for. If it is stuck in the iterator when
             # the `scatter` ends, it is abandoned.
             async with values_from_thread(
-                lambda _: self._slots_in_thread(items),
+                lambda _: self._records_in_thread(items),
                 may_abandon=True,
                 wanted=lambda: self.window.room,
                 is_large=self.window.is_large,
-            ) as slots:
-                await self._call_each(slots, lambda slot: slot)  # the thread has already made the slots
+            ) as records:
+                await self._call_each(records, lambda record: record)  # the thread has already made the records
 
     def _counted(self, items: list[Any]) -> Any:
         """Remove the iterable from its list and return it.
@@ -227,18 +227,18 @@ class ManyCalls(ABC):
         )
         return False
 
-    def _slots_in_thread(self, items: list[Any]) -> Iterator[Slot]:
-        """Take the items, and yield the slot of each. This runs in a thread."""
+    def _records_in_thread(self, items: list[Any]) -> Iterator[ItemRecord]:
+        """Take the items, and yield the record of each. This runs in a thread."""
         try:
-            yield from (self._slot_in_thread(item) for item in self._counted(items))
+            yield from (self._record_in_thread(item) for item in self._counted(items))
         except RuntimeError as error:  # Trio and others report the wrong thread in this way
             error.add_note(_IN_THREAD)
             raise
 
-    def _slot_in_thread(self, item: object) -> Slot:
-        return self._slot_for(item, may_block=True)
+    def _record_in_thread(self, item: object) -> ItemRecord:
+        return self._record_for(item, may_block=True)
 
-    async def _call_each(self, values: AsyncIterable[Any], slot_for: Callable[[Any], Slot]) -> None:
+    async def _call_each(self, values: AsyncIterable[Any], record_for: Callable[[Any], ItemRecord]) -> None:
         """Start a call for each value, and wait whenever the window is full.
 
         The calls are started in *turns* of up to ``_CALLS_PER_TURN``, which are sent together.
@@ -250,16 +250,16 @@ class ManyCalls(ABC):
             # are in memory reuse the deadline until the next wait, which resets it to None.
             deadline = None
             async for value in iterator:
-                slot = slot_for(value)
-                if slot.prepare is not None:  # The item is too bulky to encode here. A thread makes its real slot.
+                record = record_for(value)
+                if record.prepare is not None:  # The item is too bulky to encode here. A thread makes its real record.
                     deadline = None
-                    item = slot.item
-                    slot = await slot.prepare()
-                    slot.item = item  # the thread has only seen a copy
+                    item = record.item
+                    record = await record.prepare()
+                    record.item = item  # the thread has only seen a copy
                 if deadline is None or not self._is_in_memory:
                     deadline = min(trio.current_effective_deadline(), inherited_deadline())
-                window.add(slot)
-                self._begin(slot, deadline)
+                window.add(record)
+                self._begin(record, deadline)
                 if window.has_failed:  # the cancellation would only arrive at the next checkpoint
                     return
                 left_in_turn -= 1
@@ -295,13 +295,13 @@ class ManyCalls(ABC):
         if self._is_calling_task_parked and self.window.room > 0:
             self._wake_calling_task()
 
-    async def _call(self, slot: Slot, call: Callable[[], Awaitable[object]]) -> None:
+    async def _call(self, record: ItemRecord, call: Callable[[], Awaitable[object]]) -> None:
         """Run a call that has a task of its own, and store its outcome."""
         try:
-            if self.window.finish(slot, await call()):  # True if the reader may have a result, or there is more room.
+            if self.window.finish(record, await call()):  # True if the reader may have a result, or there is more room.
                 self._on_result()
         except Exception as error:  # noqa: BLE001 - the reader gets it
-            self._end_with_error(slot, error)
+            self._end_with_error(record, error)
 
     def _start(self, function: Any, *args: Any) -> None:
         """Start a task in the context of the calling task, wherever this is called from."""
@@ -310,8 +310,8 @@ class ManyCalls(ABC):
 
     # --- errors and the end
 
-    def _end_with_error(self, slot: Slot, error: Exception) -> None:
-        self.window.fail(slot, error)
+    def _end_with_error(self, record: ItemRecord, error: Exception) -> None:
+        self.window.fail(record, error)
         self._stop_if_failed()
         self._on_result()
 
@@ -356,53 +356,54 @@ class _MethodCalls(ManyCalls):
     def _watch_farm(self) -> None:
         self.window.farm.note(self._caller, self._target, math.inf)  # Infinity means that every item calls the method.
 
-    def _slot_for(self, item: object, may_block: bool = False) -> Slot:  # noqa: FBT001, FBT002 - for speed
-        """Return the slot of an item, with its request. For a bulky item, ``Slot.prepare`` leaves this to a thread."""
+    def _record_for(self, item: object, may_block: bool = False) -> ItemRecord:  # noqa: FBT001, FBT002 - for speed
+        """Return the record of an item, with its request. For a bulky item, its ``prepare`` leaves this to a thread."""
         try:
             # The last argument says whether the item may change before it is sent, as the buffer of a generator may.
             request = prepare_call(self.remote, (*self._args, item), self._kwargs, may_block, not self._is_in_memory)
         except Bulky:
-            return Slot(item, prepare=prepare_encoding(self._slot_in_thread, item))
+            return ItemRecord(item, prepare=prepare_encoding(self._record_in_thread, item))
         except Exception as error:  # noqa: BLE001 - the reader gets it
-            return Slot(item, error=error)  # a variable for the slot would form a cycle with the error's traceback
+            # A variable for the record would form a cycle with the error's traceback.
+            return ItemRecord(item, error=error)
         if type(request) is not bytes:  # It has long parts, such as arrays, or is a function that makes the call.
             # All arguments but the item, whose index is `len(self._args)`, will occur again in every request.
             expect_repeats(request, len(self._args))
-        return Slot(item, request)
+        return ItemRecord(item, request)
 
-    def _begin(self, slot: Slot, deadline: float) -> None:
+    def _begin(self, record: ItemRecord, deadline: float) -> None:
         """Start the call of an item, without a task if possible."""
-        if slot.error is not None:
-            self._end_with_error(slot, slot.error)
-        elif callable(slot.request):  # the call needs a task, for example because of middleware
-            # `slot.watch` sees each attempt, and notes which worker has returned the result.
-            self._start(self._call, slot, partial(slot.request, slot.watch))
+        if record.error is not None:
+            self._end_with_error(record, record.error)
+        elif callable(record.request):  # the call needs a task, for example because of middleware
+            # `record.watch` sees each attempt, and notes which worker has returned the result.
+            self._start(self._call, record, partial(record.request, record.watch))
         else:
-            attempt = self._caller.start_call(self._target, slot.request, deadline, self._on_end)
+            attempt = self._caller.start_call(self._target, record.request, deadline, self._on_end)
             # If the attempt is in flight, `_on_end` gets its outcome. Otherwise it could not start without waiting.
             if attempt.is_in_flight:
-                self._pending[attempt] = slot
+                self._pending[attempt] = record
             else:
-                self._continue_in_task(slot, attempt)
+                self._continue_in_task(record, attempt)
 
-    def _continue_in_task(self, slot: Slot, attempt: Attempt[Any]) -> None:
+    def _continue_in_task(self, record: ItemRecord, attempt: Attempt[Any]) -> None:
         """Give a task to a call that has to wait for a worker, a connection or a retry."""
 
         async def finish() -> object:
             result = await self._caller.finish(attempt)
-            slot.peer = attempt.latest_peer
+            record.peer = attempt.latest_peer
             return result
 
-        self._start(self._call, slot, finish)
+        self._start(self._call, record, finish)
 
     def _on_end(self, attempt: Attempt[Any]) -> None:
         """Handle the end of an attempt, which is one try of a call.
 
         This runs in the code that reads the packets of all connections, so it must not raise.
         """
-        slot = self._pending.pop(attempt)
+        record = self._pending.pop(attempt)
         if attempt.result is not None:
-            slot.peer = attempt.peer
+            record.peer = attempt.peer
         try:
             # This returns `UNFINISHED`, `ENCODED` or the result. `defers` asks it to leave the decoding to the reader.
             value = attempt.complete(defers=True)
@@ -410,11 +411,11 @@ class _MethodCalls(ManyCalls):
             attempt.raised = error  # `Caller.finish` ends the call with this error.
             value = UNFINISHED
         if value is UNFINISHED:  # it has failed, or needs a task for another reason
-            self._continue_in_task(slot, attempt)
+            self._continue_in_task(record, attempt)
         elif value is ENCODED:  # the reader decodes it
-            if self.window.finish(slot, attempt.result, self._decode):
+            if self.window.finish(record, attempt.result, self._decode):
                 self._on_result()
-        elif self.window.finish(slot, value):
+        elif self.window.finish(record, value):
             self._on_result()
         # After the last item, the calling task waits until no call is pending.
         if self._is_calling_task_parked and not self._pending:
@@ -431,9 +432,9 @@ class _FunctionCalls(ManyCalls):
     def _watch_farm(self) -> None:
         current_farm.set(self.window.farm)  # The calls that the function makes find the farm here, and report to it.
 
-    def _begin(self, slot: Slot, deadline: float) -> None:
+    def _begin(self, record: ItemRecord, deadline: float) -> None:
         self._function.budget.deposit()  # each item earns a share of a retry
-        self._start(self._call, slot, partial(self._with_retries, slot.item))
+        self._start(self._call, record, partial(self._with_retries, record.item))
 
     async def _with_retries(self, item: object) -> object:
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -489,8 +490,8 @@ class ScatterResults(AsyncIterator[_R], LatestResult[_T], Generic[_T, _R]):
         if self._is_reader_waiting:
             raise trio.BusyResourceError("another task reads these results")
         # Take a result that is ready without a checkpoint, unless one is due. Otherwise wait, which is a checkpoint.
-        slot = self._calls.take() if self._left else None
-        if slot is not None:
+        record = self._calls.take() if self._left else None
+        if record is not None:
             self._left -= 1
         else:
             self._is_reader_waiting = True
@@ -499,11 +500,11 @@ class ScatterResults(AsyncIterator[_R], LatestResult[_T], Generic[_T, _R]):
             finally:
                 self._is_reader_waiting = False
             self._left = CHUNK
-            slot = self._calls.take()
-            if slot is None:  # The `scatter` is over, either with an error or because all results have been read.
+            record = self._calls.take()
+            if record is None:  # The `scatter` is over, either with an error or because all results have been read.
                 self._window.raise_error()
                 raise StopAsyncIteration
-        result: _R = slot.result
+        result: _R = record.result
         return result
 
 

@@ -9,8 +9,7 @@ Terms:
 
 * An item is *held* from ``add`` to ``take``, and *running* from ``add`` until its call ends.
 * A finished item is *ahead* if results are ordered, and an earlier item has to be read first.
-* The *farm* is the set of workers (``farm.py``), and its *slots* are the calls that they can run concurrently. They are
-  unrelated to the class :class:`Slot`, which is the record of one item.
+* The *farm* is the set of workers (``farm.py``), and its *slots* are the calls that they can run concurrently.
 * The *supply* is the farm's latest estimate of what the workers can take. ``supply.room`` is the slots plus the short
   calls that workers accept in advance, and ``supply.retries`` counts the failed calls that wait for another attempt.
 
@@ -77,15 +76,15 @@ _LARGE_BYTES = 64 << 10
 
 
 @attrs.define(eq=False)
-class Slot:
+class ItemRecord:
     """The state of one item, from its call until its result is read."""
 
     item: Any
     """The argument."""
     request: bytes | CallInTask = b""
     """The encoded arguments, or a function that makes the call in a task; see ``prepare_call``."""
-    prepare: Callable[[], Awaitable[Slot]] | None = None
-    """Set if the arguments are too bulky for the event loop. It encodes them in a thread, and returns a new slot."""
+    prepare: Callable[[], Awaitable[ItemRecord]] | None = None
+    """Set if the arguments are too bulky for the event loop. It encodes them in a thread, and returns a new record."""
     error: Exception | None = None
     """Why the item cannot be sent."""
     is_done: bool = False
@@ -93,7 +92,7 @@ class Slot:
     result: Any = None
     """The result or the error."""
     decode: Callable[[Any], Any] | None = None
-    """Decodes ``result`` for the reader; None if that is not needed. The function may refer to this slot."""
+    """Decodes ``result`` for the reader; None if that is not needed. The function may refer to this record."""
     peer: Peer | None = None
     """The peer that returned the result."""
     position: int = 0
@@ -160,19 +159,19 @@ class ScatterWindow:
         """How many calls may wait for a slot in spite of their timeout."""
         self._is_ordered = ordered
         self._returns_errors = return_errors
-        self._slots: deque[Slot] = deque()
+        self._records: deque[ItemRecord] = deque()
         """The items in the order in which they will be read. If results are unordered, only finished items are here."""
         self._error: Exception | None = None
         """The error that has ended everything, until :meth:`raise_error` gives it to the reader."""
         self.has_failed: bool = False
         """Whether an error has ended everything."""
-        self.latest: Slot | None = None
+        self.latest: ItemRecord | None = None
         """The item that the reader has taken last."""
 
     @property
     def is_ready(self) -> bool:
         """Whether the result that is read next has arrived."""
-        return bool(self._slots) and self._slots[0].is_done
+        return bool(self._records) and self._records[0].is_done
 
     @property
     def room(self) -> int:
@@ -204,7 +203,7 @@ class ScatterWindow:
         wanted = max(self._limit, 2 * supply.room) + retries
         room = min(wanted, self.max_limit) - held
 
-        # 2. The limit on memory. If `slot.request` is a function, as for a call with middleware, the window cannot
+        # 2. The limit on memory. If `record.request` is a function, as for a call with middleware, the window cannot
         # measure the request. So it also uses the size of a request that has recently waited for a slot.
         size = max(self._usual_size, supply.request_bytes)
         held_bytes = max(held_bytes, self._running * supply.request_bytes)
@@ -233,10 +232,10 @@ class ScatterWindow:
             self._timeout = timeout
             self._now = now
 
-    def is_large(self, slot: Slot) -> bool:
+    def is_large(self, record: ItemRecord) -> bool:
         """Return whether an item is so large that it may reduce ``room`` by more than 1. This works in any thread."""
         adapts = self._follows_farm and ((supply := self.farm.supply) is None or supply.slots > 0)
-        return adapts and _running_bytes(slot) > _LARGE_BYTES
+        return adapts and _running_bytes(record) > _LARGE_BYTES
 
     def count_items(self) -> None:
         """Tell the farm how many items there are. Call this in the thread that iterates, because ``len`` may block."""
@@ -244,36 +243,36 @@ class ScatterWindow:
             with suppress(TypeError, OverflowError, NotImplementedError):  # a wrapper of a generator, or a huge range
                 self.farm.total = len(self.sized)
 
-    def add(self, slot: Slot) -> None:
+    def add(self, record: ItemRecord) -> None:
         """Add an item whose call begins; there must be room."""
-        slot.position = self.farm.taken
+        record.position = self.farm.taken
         self.farm.taken += 1
         self._held += 1
         self._running += 1
         adapts = self._follows_farm and ((supply := self.farm.supply) is None or supply.slots)
         if adapts:
-            self._resize(slot, _running_bytes(slot))
+            self._resize(record, _running_bytes(record))
             if self._timeout is not None:
-                slot.begun = self._now()
-                self.farm.request_bytes = 0 if callable(slot.request) else len(slot.request)
+                record.begun = self._now()
+                self.farm.request_bytes = 0 if callable(record.request) else len(record.request)
         if self._is_ordered and not self.has_failed:
-            self._slots.append(slot)
+            self._records.append(record)
 
-    def finish(self, slot: Slot, result: object, decode: Callable[[Any], Any] | None = None) -> bool:
+    def finish(self, record: ItemRecord, result: object, decode: Callable[[Any], Any] | None = None) -> bool:
         """Store the result of an item. Return True if the reader may now have a result, or there may be more room."""
-        if self.has_failed or slot.is_done:
+        if self.has_failed or record.is_done:
             return False
-        slot.result = result
-        slot.decode = decode
-        slot.is_done = True
-        slot.request = b""
+        record.result = result
+        record.decode = decode
+        record.is_done = True
+        record.request = b""
         self._running -= 1
         if not self._is_ordered:
-            self._slots.append(slot)
+            self._records.append(record)
         supply = self.farm.supply
         is_fixed = not self._follows_farm or (supply is not None and not supply.slots)
         if is_fixed:
-            return self._slots[0] is slot  # only `take` makes room then, so only the next result matters
+            return self._records[0] is record  # only `take` makes room then, so only the next result matters
         if self._timeout is not None and supply is not None:
             # Adapt how many calls may wait for a slot: one more after a call that has ended early, else one fewer.
             # What counts as early depends on how many calls may wait already:
@@ -282,70 +281,70 @@ class ScatterWindow:
             # * At least as many: letting even more calls wait only pays for very short calls, which end within a
             #   twentieth of the timeout.
             early_within = self._timeout / (4 if self._may_wait < supply.slots else 20)
-            step = 1 if self._now() - slot.begun < early_within else -1
+            step = 1 if self._now() - record.begun < early_within else -1
             may_wait = max(self._may_wait + step, 0)
             self._may_wait = min(may_wait, max(MIN_WINDOW, 2 * supply.room))
-        if self._slots[0] is not slot:  # The result has to wait behind other results, so count its memory.
+        if self._records[0] is not record:  # The result has to wait behind other results, so count its memory.
             # The items of a list stay in memory anyway. Skipping their estimate saves up to a millisecond.
             is_kept_anyway = type(self.sized) in (list, tuple)
-            item_bytes = 0 if is_kept_anyway else estimated_bytes(slot.item)
-            self._resize(slot, item_bytes + estimated_bytes(result))
+            item_bytes = 0 if is_kept_anyway else estimated_bytes(record.item)
+            self._resize(record, item_bytes + estimated_bytes(result))
             if self._is_ordered:
-                slot.is_ahead = True
+                record.is_ahead = True
                 self._ahead += 1
-                self._ahead_bytes += slot.size
+                self._ahead_bytes += record.size
         return True
 
-    def _resize(self, slot: Slot, size: int) -> None:
+    def _resize(self, record: ItemRecord, size: int) -> None:
         """Set the memory for which an item counts, given the bytes of its data."""
         size += _ITEM_OVERHEAD
-        self._bytes += size - slot.size
-        slot.size = size
+        self._bytes += size - record.size
+        record.size = size
         self._usual_size = max(size, self._usual_size * 15 // 16)
 
-    def fail(self, slot: Slot, error: Exception) -> None:
+    def fail(self, record: ItemRecord, error: Exception) -> None:
         """Store the error of an item, as its result or as the end of everything."""
-        slot.error = None
-        slot.begun = -math.inf  # Unlike a quick result, a quick failure must not let one more call wait for a slot.
+        record.error = None
+        record.begun = -math.inf  # Unlike a quick result, a quick failure must not let one more call wait for a slot.
         if self.is_result(error):
-            slot.peer = None
-            self.finish(slot, as_result(error))
+            record.peer = None
+            self.finish(record, as_result(error))
         else:
-            self.abort(_with_position(error, slot))
+            self.abort(_with_position(error, record))
 
     def abort(self, error: Exception | None = None) -> None:
         """Drop all results. The reader gets the error instead, unless there was an earlier error."""
         if not self.has_failed:
             self.has_failed = True
             self._error = error
-            while self._slots:
-                self._slots.pop().decode = None  # the function may refer to its slot, which would be a cycle
+            while self._records:
+                self._records.pop().decode = None  # the function may refer to its record, which would be a cycle
             self.farm.close()
 
-    def take(self) -> Slot | None:
+    def take(self) -> ItemRecord | None:
         """Remove and return the next item; None if it has no result yet, or if decoding its result ends everything."""
-        slots = self._slots
-        if not slots or not slots[0].is_done:
+        records = self._records
+        if not records or not records[0].is_done:
             return None
-        slot = slots.popleft()
+        record = records.popleft()
         self._held -= 1
-        self._bytes -= slot.size
-        if slot.is_ahead:
+        self._bytes -= record.size
+        if record.is_ahead:
             self._ahead -= 1
-            self._ahead_bytes -= slot.size
-        if slot.decode is not None:
+            self._ahead_bytes -= record.size
+        if record.decode is not None:
             try:
-                slot.result = slot.decode(slot.result)
+                record.result = record.decode(record.result)
             except Exception as error:  # noqa: BLE001 - the reader gets it
                 if not self.is_result(error):
-                    self.abort(_with_position(error, slot))
+                    self.abort(_with_position(error, record))
                     return None
-                slot.result = as_result(error)
-                slot.peer = None
+                record.result = as_result(error)
+                record.peer = None
             finally:
-                slot.decode = None
-        self.latest = slot
-        return slot
+                record.decode = None
+        self.latest = record
+        return record
 
     def raise_error(self) -> None:
         """Raise the error that ended everything, if there is one, and only once."""
@@ -364,20 +363,20 @@ class ScatterWindow:
         return self._returns_errors and isinstance(error, RpcNetError)
 
 
-def _running_bytes(slot: Slot) -> int:
+def _running_bytes(record: ItemRecord) -> int:
     """Estimate the memory of an item and its request, which are assumed to have the same size."""
-    request_bytes = 0 if callable(slot.request) else len(slot.request)
-    return 2 * (request_bytes or estimated_bytes(slot.item))
+    request_bytes = 0 if callable(record.request) else len(record.request)
+    return 2 * (request_bytes or estimated_bytes(record.item))
 
 
-def _with_position(error: Exception, slot: Slot) -> Exception:
+def _with_position(error: Exception, record: ItemRecord) -> Exception:
     """Return the error for the reader, with a note that says which item has caused it."""
     if isinstance(error, (StopIteration, StopAsyncIteration)):  # the reader would take it for the end of the results
         cause = error
         error = RuntimeError(f"the job raised {type(cause).__name__}")
         error.__cause__ = cause
     with suppress(AttributeError):  # its class may be frozen
-        error.add_note(f"raised for the item at index {slot.position} of scatter")
+        error.add_note(f"raised for the item at index {record.position} of scatter")
     return error
 
 
@@ -416,7 +415,7 @@ class LatestResult(Generic[_T]):
         peer = self._latest().peer
         return "" if peer is None else peer.name or peer.address
 
-    def _latest(self) -> Slot:
+    def _latest(self) -> ItemRecord:
         if self._window.latest is None:
             raise RuntimeError("no result has been read yet")
         return self._window.latest

@@ -2,9 +2,9 @@
 
 Terms:
 
-* The *window* (``_clients/scatter/window.py``) limits the items in progress, and keeps a ``Slot`` with the state of
-  each item. (That is unrelated to the slots of a worker.) The window's *farm* counts the items that have been
-  ``taken``, and its ``supply`` says how many calls the workers can take. That is None until a worker has said so.
+* The *window* (``_clients/scatter/window.py``) limits the items in progress, and keeps an ``ItemRecord`` with the state
+  of each item. The window's *farm* counts the items that have been ``taken``, and its ``supply`` says how many calls
+  the workers can take. That is None until a worker has said so.
 * A ``Job`` (``_jobs.py``) is the call of one item. It runs in the client's Trio thread or, for a function, in a pool of
   threads. A *bridge* hands it over to those threads.
 * The *mailbox* is the queue on which the reading thread sleeps. All jobs share it.
@@ -37,7 +37,7 @@ import attrs
 
 from rpcnet._clients.captured import prepare_call
 from rpcnet._clients.scatter.function import ScatteredFunction, check_no_retry, is_function
-from rpcnet._clients.scatter.window import MIN_WINDOW, LatestResult, ScatterWindow, Slot
+from rpcnet._clients.scatter.window import MIN_WINDOW, ItemRecord, LatestResult, ScatterWindow
 from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet._core.codec.shared_parts import expect_repeats
@@ -67,9 +67,9 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
     #
     #     state of the item               `_jobs`    `_ended`    the window
     #     not taken from `_items` yet     no         no          no
-    #     its job runs                    yes        no          has its slot
-    #     its job is over                 yes        yes         has its slot
-    #     collected, but not read yet     no         no          has its slot and its outcome
+    #     its job runs                    yes        no          has its record
+    #     its job is over                 yes        yes         has its record
+    #     collected, but not read yet     no         no          has its record and its outcome
     #
     # The window does not raise the error that ends a `scatter` by itself. `fail` and `take` only store that error, and
     # `raise_error` raises the stored error, if there is one.
@@ -96,7 +96,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         self._items: Iterator[_T] | None = iter(items)
         """The items that have not been taken; None after the last item, or after an error."""
         self._mailbox: Mailbox = new_mailbox()
-        self._jobs: OrderedDict[int, tuple[Slot, Job]] = OrderedDict()
+        self._jobs: OrderedDict[int, tuple[ItemRecord, Job]] = OrderedDict()
         """The jobs whose outcome the window does not have yet, by the position of their item."""
         self._ended: set[int] = set()
         """The positions of the jobs that are over. Other threads add them."""
@@ -122,16 +122,16 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
             while self._jobs and not self._window.is_ready:
                 self._wait()
                 self._start_calls()
-            slot = self._window.take()  # None at the end, or if there is an error, which the next line raises.
+            record = self._window.take()  # None at the end, or if there is an error, which the next line raises.
             self._window.raise_error()
         except Exception as error:
             self._close()
             if isinstance(error, Internal):
                 drop_own_frames(error)
             raise
-        if slot is None:
+        if record is None:
             raise StopIteration
-        result: _R = slot.result
+        result: _R = record.result
         return result
 
     def _open(self) -> None:
@@ -157,11 +157,11 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
             if item is _END:
                 self._items = None
             elif isinstance(self._called, Method):
-                self._call_method(self._called, Slot(item))
+                self._call_method(self._called, ItemRecord(item))
             else:
-                self._submit(Slot(item), FunctionCall(self._called, item, self._mailbox))
+                self._submit(ItemRecord(item), FunctionCall(self._called, item, self._mailbox))
 
-    def _call_method(self, method: Method, slot: Slot) -> None:
+    def _call_method(self, method: Method, record: ItemRecord) -> None:
         """Start the call of one item. An error of its arguments counts as the error of that call."""
         # `bind` connects if necessary. Its error ends the `scatter`, because it would occur for every item.
         bridge, remote, until = method.bind()
@@ -170,28 +170,28 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         if not self._window.farm.taken:
             bridge.run_soon(partial(self._window.farm.note, remote.caller, remote.target, math.inf))
         try:
-            self._submit(slot, self._job_for(slot, bridge, remote, until))
+            self._submit(record, self._job_for(record, bridge, remote, until))
         except RpcNetError as error:
             # The item could not be encoded. With `return_errors`, `fail` makes the error the item's result. Otherwise
             # the error ends the `scatter`, and `raise_error` raises it.
-            self._window.add(slot)
-            self._window.fail(slot, error)
+            self._window.add(record)
+            self._window.fail(record, error)
             self._window.raise_error()
 
-    def _submit(self, slot: Slot, job: Job) -> None:
+    def _submit(self, record: ItemRecord, job: Job) -> None:
         """Add an item to the window, and start its job."""
         position = self._window.farm.taken  # the number of earlier items
-        self._jobs[position] = slot, job
+        self._jobs[position] = record, job
         job.on_end = partial(self._ended.add, position)
-        self._window.add(slot)
+        self._window.add(record)
         job.bridge.submit(job)
 
-    def _job_for(self, slot: Slot, bridge: ThreadBridge, remote: RemoteMethod, until: float) -> Job:
+    def _job_for(self, record: ItemRecord, bridge: ThreadBridge, remote: RemoteMethod, until: float) -> Job:
         """Encode or copy an item, and return the job that sends it."""
-        request = prepare_call(remote, (*self._args, slot.item), self._kwargs, item_may_change=True)
+        request = prepare_call(remote, (*self._args, record.item), self._kwargs, item_may_change=True)
         if callable(request):  # the call needs a Trio task, for example because of middleware
-            return BridgedTask(bridge, remote.name, until, partial(request, slot.watch), self._mailbox)
-        slot.request = request
+            return BridgedTask(bridge, remote.name, until, partial(request, record.watch), self._mailbox)
+        record.request = request
         if type(request) is not bytes:  # the request has long parts, such as arrays
             expect_repeats(request, len(self._args))  # the common arguments will occur in every request
         return UnaryCall(bridge, remote, request, until, self._mailbox)
@@ -216,32 +216,32 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         """
         for position in sorted(self._ended):
             if position in self._jobs:
-                slot, job = self._jobs[position]
+                record, job = self._jobs[position]
                 if job.error is None or self._window.is_result(job.error):  # with `return_errors`, errors are results
-                    self._collect(slot, job)
+                    self._collect(record, job)
                 elif self._window.is_ready:
                     return  # The position stays in `_ended`, so a later call of this method finds the error again.
                 else:
-                    self._raise(slot, job)
+                    self._raise(record, job)
             self._ended.discard(position)
 
-    def _collect(self, slot: Slot, job: Job) -> None:
+    def _collect(self, record: ItemRecord, job: Job) -> None:
         """Pass the outcome of one job to the window. It is only decoded when the reader takes it."""
         if isinstance(job, UnaryCall):
-            slot.peer = job.peer
+            record.peer = job.peer
         if job.error is not None:
-            slot.begun = -math.inf  # the window does not measure the duration of a failed call
+            record.begun = -math.inf  # the window does not measure the duration of a failed call
         # The window uses `job.value` to estimate the memory, and calls the lambda when the reader takes the result. If
         # the job has failed, `result` raises its error at that point.
-        self._window.finish(slot, job.value, lambda _: job.result())
-        del self._jobs[slot.position]  # last, so that Ctrl-C loses no result
+        self._window.finish(record, job.value, lambda _: job.result())
+        del self._jobs[record.position]  # last, so that Ctrl-C loses no result
 
-    def _raise(self, slot: Slot, job: Job) -> None:
+    def _raise(self, record: ItemRecord, job: Job) -> None:
         """End everything with the error of a job, and raise it."""
         try:
             job.result()
         except Exception as error:  # noqa: BLE001 - raised below
-            self._window.fail(slot, error)
+            self._window.fail(record, error)
         finally:
             # Close even if the error is not an `Exception`. A job raises its error only once, so a reader that went on
             # would get None as the result of this item.

@@ -129,11 +129,11 @@ def test_a_finished_item_counts_unless_a_list_keeps_it_anyway(source, has_room):
     items = [bytes(scatter_window.MAX_BYTES)] * 3
     window = scatter_window.ScatterWindow(source(items), None, ordered=True, return_errors=False)
     window.farm.supply = Supply(slots=1, room=1)
-    slots = [scatter_window.Slot(item, b"request") for item in items]
-    for slot in slots:
-        window.add(slot)
-    for slot in slots:
-        window.finish(slot, None)
+    records = [scatter_window.ItemRecord(item, b"request") for item in items]
+    for record in records:
+        window.add(record)
+    for record in records:
+        window.finish(record, None)
     assert (window.room > 0) == has_room
 
 
