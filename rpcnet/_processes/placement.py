@@ -1,8 +1,8 @@
 """Moves a key to another worker process if its loaded value keeps being evicted in its own process.
 
 Calls with the same key, such as the name of a model, go to the same worker process, the key's *owner*. The node only
-knows a key by its hash, the key's *slot*. Each slot has an order of the processes, with the owner first, and moving a
-key means changing that order. If the owner has too many calls, further calls *spill over* to the next process in the
+knows a key by its hash, the key's *bucket*. Each bucket has an order of the processes, with the owner first, and moving
+a key means changing that order. If the owner has too many calls, further calls *spill over* to the next process in the
 order. A ``@loaded`` method loads costly values, such as models, and caches a limited number of them in each process.
 
 Suppose that the busy models A and B both belong to process 0, whose cache holds one value. Each call then evicts the
@@ -13,7 +13,7 @@ The rules of this file:
 
 * A key only moves if it is an argument of the ``@loaded`` method. Any other key, such as the id of a conversation, may
   have state in its process that would be lost. For the same reason, a key does not move if its method forbids
-  spill-over. Such calls have no ``affinity`` in the worker process, so :func:`movable_slots` ignores them.
+  spill-over. Such calls have no ``affinity`` in the worker process, so :func:`movable_buckets` ignores them.
 * A process has *room* if its cache is not full, or has a value that is not in use. It has had that room since the last
   use of that value, or for ever if the cache is not full.
 * A key only moves to room that is older than the key's previous load. Suppose that A was loaded at 10 s, and again at
@@ -34,7 +34,7 @@ from typing import cast
 
 import attrs
 
-from rpcnet._core.balancing.affinity import process_order, slot_of
+from rpcnet._core.balancing.affinity import bucket_of, process_order
 from rpcnet._handlers.loaded_entries import Entry
 from rpcnet._services.keys import key_text
 from rpcnet._util.bounded_dict import BoundedDict
@@ -50,24 +50,24 @@ The delay lets a thrashing key move to the room before calls that spill over fil
 """
 
 
-def movable_slots(entry: Entry) -> list[int]:
-    """Return the slots of the keys that may move because a value is thrashing. Runs in the worker process.
+def movable_buckets(entry: Entry) -> list[int]:
+    """Return the buckets of the keys that may move because a value is thrashing. Runs in the worker process.
 
     ``entry`` is the cached value. Its ``key`` has the arguments of the ``@loaded`` method, and its ``uses`` say which
     calls use it now. A key may move if it is among those arguments, and has also routed one of those calls.
     """
     texts = map(key_text, cast("tuple[object, ...]", entry.key))
-    argument_slots = {slot_of(text) for text in texts if text is not None}
+    argument_buckets = {bucket_of(text) for text in texts if text is not None}
     direct_uses = list(entry.uses)
     # Suppose that the load of a model uses this value, a tokenizer. `use.loading` is then the model's entry, and the
     # calls that wait for the model count too.
     indirect_uses = [outer for use in direct_uses if use.loading is not None for outer in list(use.loading.uses)]
-    routing_slots = set()
+    routing_buckets = set()
     for use in direct_uses + indirect_uses:
         if affinity := getattr(use.call, "affinity", None):
-            key_slot, _ = affinity
-            routing_slots.add(key_slot)
-    return sorted(argument_slots & routing_slots)
+            key_bucket, _ = affinity
+            routing_buckets.add(key_bucket)
+    return sorted(argument_buckets & routing_buckets)
 
 
 @attrs.define
@@ -89,15 +89,15 @@ class Placement:
     def __init__(self, count: int) -> None:
         self._count = count
         self._moved: BoundedDict[tuple[str, int], Sequence[int]] = BoundedDict(_MAX_MOVED)
-        """The new order of the processes for each key that has moved, by service and key slot."""
+        """The new order of the processes for each key that has moved, by service and key bucket."""
         self._changed_at = [-math.inf] * count
         """When a key has last moved from or to each process, by the index of the process."""
         self.shortages: dict[str, _Shortage] = {}
         """By service."""
 
-    def order(self, service: str, key_slot: int) -> Sequence[int]:
+    def order(self, service: str, key_bucket: int) -> Sequence[int]:
         """Return the indices of the processes, the owner of a key first."""
-        return self._moved.get((service, key_slot)) or process_order(key_slot, self._count)
+        return self._moved.get((service, key_bucket)) or process_order(key_bucket, self._count)
 
     def has_changed_since(self, index: int, loaded_at: float) -> bool:
         """Return whether a key has moved from or to a process since a load, which then is no evidence of thrashing."""
@@ -124,19 +124,26 @@ class Placement:
         return index in shortage.spare
 
     def move(
-        self, service: str, key_slot: int, *, source: int, loaded_at: float, room_since: Mapping[int, float], now: float
+        self,
+        service: str,
+        key_bucket: int,
+        *,
+        source: int,
+        loaded_at: float,
+        room_since: Mapping[int, float],
+        now: float,
     ) -> int | None:
         """Move a thrashing key if that helps. Return the index of its new owner, or None if the key stays.
 
         Args:
             service: the name of the service.
-            key_slot: the slot of the key.
+            key_bucket: the bucket of the key.
             source: the index of the process that has just loaded the key's value again.
             loaded_at: when that process had loaded the value before.
             room_since: since when each ready process has had room in the cache of the key's value, by index.
             now: the time.
         """
-        order = self.order(service, key_slot)
+        order = self.order(service, key_bucket)
         if order[0] != source:
             return None  # The calls have only spilled over to that process.
         if self.has_changed_since(source, loaded_at):
@@ -151,6 +158,6 @@ class Placement:
         room_needed_before = min(loaded_at, now - _LEAST_IDLE)
         if since[target] >= room_needed_before:
             return None
-        self._moved.renew((service, key_slot), [target, *(index for index in order if index != target)])
+        self._moved.renew((service, key_bucket), [target, *(index for index in order if index != target)])
         self._changed_at[source] = self._changed_at[target] = now
         return target

@@ -570,10 +570,10 @@ class WorkerProcess:
         call_id = claim % _CALL_IDS
         key = 0
         if call.affinity is not None:
-            # The frame has one 32-bit field for two numbers: the hash of the key (`key_slot`), and how crowded a
+            # The frame has one 32-bit field for two numbers: the hash of the key (`key_bucket`), and how crowded a
             # process must be for the call to go to another one (`spill_over`).
-            key_slot, spill_over = call.affinity
-            key = key_slot << 16 | spill_over
+            key_bucket, spill_over = call.affinity
+            key = key_bucket << 16 | spill_over
             # `issued` is now the claim of this call. `has_keyed_backlog` checks whether the process has read it.
             self._last_keyed_claim = self._claims.issued
         prefix = header(call, claim).encode()

@@ -60,7 +60,7 @@ from .claims import ClaimHolder
 from .counters import ClientCounts
 from .inspection import answering_in_thread
 from .passed_parts import PassedParts
-from .placement import movable_slots
+from .placement import movable_buckets
 from .process_socket import RUN_TIME_UNIT, CallHeader, Message, ProcessSocket, message_of
 from .socket_reader import SocketReader
 from .wear import Wear
@@ -341,8 +341,8 @@ class ProcessServer:
 
     def _report_thrashing(self, entry: Entry, interval: float) -> None:
         """Tell the node that a loaded value keeps being evicted; see ``placement.py``."""
-        for key_slot in movable_slots(entry):
-            self._socket.tell(Message.THRASHING, (entry.cache.name, key_slot, interval))
+        for key_bucket in movable_buckets(entry):
+            self._socket.tell(Message.THRASHING, (entry.cache.name, key_bucket, interval))
 
     def _dispatcher(self, nursery: trio.Nursery, pump: _SocketPump) -> Dispatcher:
         return Dispatcher(

@@ -751,18 +751,18 @@ class PoolSupervisor:
             process = self._jobs.least_busy(route, self._jobs.retry_of(route, call))
         return None if process is None else self._count_call(process)
 
-    def _owner(self, service: str, key_slot: int, spill_over: int) -> WorkerProcess | None:
+    def _owner(self, service: str, key_bucket: int, spill_over: int) -> WorkerProcess | None:
         """Return the process for a call with a key; None if all processes are down, not ready, or long stalled.
 
         Args:
             service: the name of the service.
-            key_slot: the hash of the key. It has nothing to do with the slots of the pool.
+            key_bucket: the hash of the key.
             spill_over: how crowded a process must be for the call to *spill over* to the next one, or ``NEVER``.
         """
         if spill_over == NEVER:
-            order = process_order(key_slot, len(self._slots))  # Such a key never moves.
+            order = process_order(key_bucket, len(self._slots))  # Such a key never moves.
         else:
-            order = self._placement.order(service, key_slot)
+            order = self._placement.order(service, key_bucket)
         candidates = []
         for index in order:
             process = self._slots[index].current
@@ -784,7 +784,7 @@ class PoolSupervisor:
         loads = [len(process.calls) for process in candidates]
         return candidates[first_uncrowded(loads, spill_over)]
 
-    def _move_key(self, source: WorkerProcess, method: str, key_slot: int, interval: float) -> None:
+    def _move_key(self, source: WorkerProcess, method: str, key_bucket: int, interval: float) -> None:
         """Move a key whose ``@loaded`` value is evicted and loaded again every ``interval`` seconds in its process.
 
         The key goes to a process whose cache has room. If there is no such process, the shortage is noted.
@@ -797,7 +797,7 @@ class PoolSupervisor:
             if method in by_method and _state_of(process) == "ready" and service not in process.not_ready
         }
         target = self._placement.move(
-            service, key_slot, source=source.index, loaded_at=now - interval, room_since=room_since, now=now
+            service, key_bucket, source=source.index, loaded_at=now - interval, room_since=room_since, now=now
         )
         if target is not None:
             log.info("a key of %s moves from %s, where it is often evicted, to process %d", method, source, target)

@@ -17,7 +17,7 @@ from _pools import PATIENCE, config, gil_held, needs_workers, pids, serving, sig
 import rpcnet
 import rpcnet.ext.asyncio
 import rpcnet.ext.sync
-from rpcnet._core.balancing.affinity import process_order, slot_of
+from rpcnet._core.balancing.affinity import bucket_of, process_order
 from rpcnet._processes import supervisor
 from rpcnet.ext.gateway import Gateway, GatewayLimits
 
@@ -33,7 +33,7 @@ def patient_with_stalls(monkeypatch):
 
 
 def owners(keys, workers=2):
-    return [process_order(slot_of(str(key)), workers)[0] for key in keys]
+    return [process_order(bucket_of(str(key)), workers)[0] for key in keys]
 
 
 def pool(workers=2):
@@ -117,7 +117,7 @@ async def occupied(stub, calls):
 @pytest.mark.release
 @pytest.mark.trio
 async def test_calls_go_to_the_next_process_while_the_owner_is_crowded_not_ready_stalled_or_gone(signs, monkeypatch):
-    owner, second, _ = process_order(slot_of("hot"), 3)
+    owner, second, _ = process_order(bucket_of("hot"), 3)
     workers = pool(3)
     async with serving(workers) as (node, _):
         rooms = node.stub(Rooms)

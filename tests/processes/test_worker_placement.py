@@ -14,7 +14,7 @@ from _pools import PATIENCE, needs_workers, serving, until
 from _zoo_app import Zoo
 
 import rpcnet
-from rpcnet._core.balancing.affinity import process_order, slot_of
+from rpcnet._core.balancing.affinity import bucket_of, process_order
 from rpcnet._handlers.reloads import Reloads
 from rpcnet._processes.placement import Placement
 
@@ -23,7 +23,7 @@ from rpcnet._processes.placement import Placement
 @pytest.mark.slow
 async def test_colliding_models_move_apart_but_keys_with_other_state_stay(caplog):
     caplog.set_level(logging.INFO, "rpcnet.node")
-    names = (name for name in map(str, itertools.count()) if process_order(slot_of(name), 2)[0] == 0)
+    names = (name for name in map(str, itertools.count()) if process_order(bucket_of(name), 2)[0] == 0)
     async with serving(rpcnet.ProcessPool("_zoo_app:Zoo", workers=2)) as (node, _):
         zoo = node.stub(Zoo)
         for method in (partial(zoo.chat, next(names)), zoo.run_in_place):
@@ -75,7 +75,7 @@ async def test_a_hot_model_stops_spilling_over_to_the_process_of_another(monkeyp
 
     monkeypatch.setattr("rpcnet._processes.placement._SPARE_AFTER", PATIENCE)
     monkeypatch.setattr("rpcnet._processes.placement._LEAST_IDLE", PATIENCE)
-    hot, other = {process_order(slot_of(name), 2)[0]: name for name in "abcdefgh"}.values()
+    hot, other = {process_order(bucket_of(name), 2)[0]: name for name in "abcdefgh"}.values()
     async with serving(rpcnet.ProcessPool("_zoo_app:Zoo", workers=2)) as (node, _):
         zoo, loads = node.stub(Zoo), set()
         for name in (hot, other):
@@ -97,7 +97,7 @@ async def test_calls_still_spill_over_after_a_move_has_ended_the_thrashing(monke
         pids.add(pid)
 
     monkeypatch.setattr("rpcnet._processes.placement._SPARE_AFTER", math.inf)
-    names = (name for name in map(str, itertools.count()) if process_order(slot_of(name), 3)[0] == 0)
+    names = (name for name in map(str, itertools.count()) if process_order(bucket_of(name), 3)[0] == 0)
     moved, staying = itertools.islice(names, 2)
     async with serving(rpcnet.ProcessPool("_zoo_app:Zoo", workers=3)) as (node, _):
         zoo = node.stub(Zoo)

@@ -5,13 +5,14 @@ A service that keeps state for each key, such as a cache or a session, needs all
 
 The rules of this file:
 
-* A key is hashed to one of 65,536 *slots*. Each worker has a pseudo-random *score* for each slot, and the worker with
-  the highest score owns the slot (rendezvous hashing; Thaler and Ravishankar, "Using name-based mappings to increase
-  hit rates", 1998). When the workers change, a key only moves if its owner has gone, or if a new worker scores higher.
-* A score depends only on slot and node id. Like a wire format, the formula must never change, because clients must
+* A key is hashed to one of 65,536 *buckets*. Each worker has a pseudo-random *score* for each bucket, and the worker
+  with the highest score owns the bucket (rendezvous hashing; Thaler and Ravishankar, "Using name-based mappings to
+  increase hit rates", 1998). When the workers change, a key only moves if its owner has gone, or if a new worker scores
+  higher.
+* A score depends only on bucket and node id. Like a wire format, the formula must never change, because clients must
   agree on it.
-* The owner of a slot is computed when the slot is first used. After the workers have changed, the previous owner, if it
-  is still there, only has to be compared with the new workers.
+* The owner of a bucket is computed when the bucket is first used. After the workers have changed, the previous owner,
+  if it is still there, only has to be compared with the new workers.
 * The worker processes of a node are ranked in the same way, with their index in place of the node id.
 * The scores also give a key a second owner, a third, and so on. If the first owner is crowded, a call *spills over* to
   the next owner that is not. So a hot key spreads over as few workers as it needs (Mirrokni, Thorup and Zadimoghaddam,
@@ -34,7 +35,7 @@ from rpcnet.events import NodeInfo
 
 from .balancing import ByCandidates, LeastConnections, LoadBalancingStrategy, WorkerView
 
-_SLOTS = 65536
+_BUCKETS = 65536
 _WORD = (1 << 64) - 1
 _GOLDEN = 0x9E3779B97F4A7C15
 _FIRST = 0xBF58476D1CE4E5B9
@@ -44,7 +45,7 @@ _UNKNOWN = -1
 _MAX_SETS = 32
 """How many sets of candidates are cached, at a quarter of a megabyte each."""
 _MAX_ORDERS = 16
-"""For how many slots of a set the order of all nodes is cached. Only slots with a crowded owner need that order."""
+"""For how many buckets of a set the order of all nodes is cached. Only buckets with a crowded owner need that order."""
 _MAX_PROCESS_ORDERS = 4096
 
 
@@ -52,29 +53,29 @@ def _hash_of(node_id: str) -> int:
     return int.from_bytes(blake2b(node_id.encode(), digest_size=8).digest(), "big")
 
 
-def slot_of(key: str) -> int:
-    """Return the slot of a key. A call carries only the slot to its node, not the key itself."""
-    return crc32(key.encode("utf-8", "surrogatepass")) % _SLOTS
+def bucket_of(key: str) -> int:
+    """Return the bucket of a key. A call carries only the bucket to its node, not the key itself."""
+    return crc32(key.encode("utf-8", "surrogatepass")) % _BUCKETS
 
 
 def _score(mixed: int) -> int:
-    """Turn a mix of slot and worker hash into a pseudo-random 64-bit score, with the final steps of SplitMix64."""
+    """Turn a mix of bucket and worker hash into a pseudo-random 64-bit score, with the final steps of SplitMix64."""
     mixed = ((mixed ^ mixed >> 30) * _FIRST) & _WORD
     mixed = ((mixed ^ mixed >> 27) * _SECOND) & _WORD
     return mixed ^ mixed >> 31
 
 
-def _order(slot: int, hashes: Sequence[int]) -> array[int]:
-    """Return the indices of ``hashes``, by their score for a slot, the highest first."""
-    salt = slot * _GOLDEN & _WORD
+def _order(bucket: int, hashes: Sequence[int]) -> array[int]:
+    """Return the indices of ``hashes``, by their score for a bucket, the highest first."""
+    salt = bucket * _GOLDEN & _WORD
     scores = [_score(salt ^ worker_hash) for worker_hash in hashes]
     return array("i", sorted(range(len(scores)), key=scores.__getitem__, reverse=True))
 
 
 @lru_cache(maxsize=_MAX_PROCESS_ORDERS)
-def process_order(slot: int, count: int) -> Sequence[int]:
-    """Return the indices of a node's worker processes, the owner of a slot first."""
-    return _order(slot, _process_hashes(count))
+def process_order(bucket: int, count: int) -> Sequence[int]:
+    """Return the indices of a node's worker processes, the owner of a bucket first."""
+    return _order(bucket, _process_hashes(count))
 
 
 @lru_cache
@@ -101,8 +102,9 @@ def _has_room(load: int, total: int, others: int, spill_over: int) -> bool:
     return (load - spill_over) * others < 2 * (total - load)
 
 
+# This class and `Owners._slots` keep their names, because a pickled `ConsistentHash` contains them.
 class _Slots:
-    """Maps slots to workers, for one set of candidates.
+    """Maps buckets to workers, for one set of candidates.
 
     Args:
         nodes: the candidates.
@@ -114,8 +116,8 @@ class _Slots:
         self.hashes: dict[str, int] = {
             node.id: known[node.id] if node.id in known else _hash_of(node.id) for node in nodes
         }
-        self.winners = array("i", [_UNKNOWN]) * _SLOTS
-        """The index of the winning candidate, by slot."""
+        self.winners = array("i", [_UNKNOWN]) * _BUCKETS
+        """The index of the winning candidate, by bucket."""
         self._nodes = nodes
         self._orders: BoundedDict[int, array[int]] = BoundedDict(_MAX_ORDERS)
         self._all = tuple([(node_hash, index) for index, node_hash in enumerate(self.hashes.values())])
@@ -129,30 +131,30 @@ class _Slots:
             self._before = before.winners, tuple([indices.get(node_id, _UNKNOWN) for node_id in before.hashes])
             self._new = tuple([self._all[index] for node_id, index in indices.items() if node_id not in known])
 
-    def of(self, slot: int) -> NodeInfo:
-        """Return the owner of a slot."""
-        index = self.winners[slot]
+    def of(self, bucket: int) -> NodeInfo:
+        """Return the owner of a bucket."""
+        index = self.winners[bucket]
         if index == _UNKNOWN:
-            index = self.winners[slot] = self._decide(slot)
+            index = self.winners[bucket] = self._decide(bucket)
         return self._nodes[index]
 
-    def in_order(self, slot: int) -> list[NodeInfo]:
-        """Return all candidates, the owner of a slot first."""
-        order = self._orders.get(slot)
+    def in_order(self, bucket: int) -> list[NodeInfo]:
+        """Return all candidates, the owner of a bucket first."""
+        order = self._orders.get(bucket)
         if order is None:
-            order = self._orders[slot] = _order(slot, list(self.hashes.values()))
+            order = self._orders[bucket] = _order(bucket, list(self.hashes.values()))
         return [self._nodes[index] for index in order]
 
-    def _decide(self, slot: int) -> int:
-        """Return the index of the candidate with the highest score for a slot."""
+    def _decide(self, bucket: int) -> int:
+        """Return the index of the candidate with the highest score for a bucket."""
         former = _UNKNOWN
         if self._before is not None:
             old_winners, new_indices = self._before
-            if old_winners[slot] != _UNKNOWN:
-                former = new_indices[old_winners[slot]]
+            if old_winners[bucket] != _UNKNOWN:
+                former = new_indices[old_winners[bucket]]
         # A former winner that is still here has already beaten all candidates but the new ones.
         rivals = self._all if former == _UNKNOWN else (self._all[former], *self._new)
-        salt = slot * _GOLDEN & _WORD  # The same formula as in ``_order``.
+        salt = bucket * _GOLDEN & _WORD  # The same formula as in ``_order``.
         _, winner = max([(_score(salt ^ node_hash), index) for node_hash, index in rivals])
         return winner
 
@@ -167,9 +169,9 @@ class Owners:
 
     def choose(self, workers: WorkerView, key: str, spill_over: int) -> NodeInfo:
         """Return the first owner of a key that is not crowded."""
-        slots = self._slots.of(workers.nodes)
-        slot = slot_of(key)
-        owner = slots.of(slot)
+        buckets = self._slots.of(workers.nodes)
+        bucket = bucket_of(key)
+        owner = buckets.of(bucket)
         if spill_over == NEVER:
             return owner
         load = workers.load(owner.id)
@@ -178,14 +180,16 @@ class Owners:
         # Add up the calls on all candidates. `workers.active` has this client's calls by node id, and `loads.others`
         # those of other clients; `repeat(0)` is the default for `get`. Checking the first owner against this total is
         # far cheaper than ordering all nodes.
-        total = sum([sum(map(calls.get, slots.hashes, repeat(0))) for calls in (workers.active, workers.loads.others)])
-        if _has_room(load, total, len(slots.hashes) - 1, spill_over):
+        total = sum(
+            [sum(map(calls.get, buckets.hashes, repeat(0))) for calls in (workers.active, workers.loads.others)]
+        )
+        if _has_room(load, total, len(buckets.hashes) - 1, spill_over):
             return owner
-        nodes = slots.in_order(slot)
+        nodes = buckets.in_order(bucket)
         return nodes[first_uncrowded([workers.load(node.id) for node in nodes], spill_over)]
 
     def _divide(self, nodes: tuple[NodeInfo, ...]) -> _Slots:
-        """Create the table of slots for a new set of candidates, which builds on the table of the previous set."""
+        """Create the table of buckets for a new set of candidates, which builds on the table of the previous set."""
         self._latest = _Slots(nodes, self._latest)
         return self._latest
 

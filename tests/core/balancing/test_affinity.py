@@ -16,7 +16,7 @@ import pytest
 
 import rpcnet
 from rpcnet._clients.keys import Keys
-from rpcnet._core.balancing.affinity import first_uncrowded, process_order, slot_of, threshold_in
+from rpcnet._core.balancing.affinity import bucket_of, first_uncrowded, process_order, threshold_in
 from rpcnet._core.calls import bodies
 from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet._core.schemas.compatibility import changes
@@ -218,11 +218,11 @@ def test_adding_a_key_changes_no_hash_and_is_compatible():
 
 
 def test_the_order_of_worker_processes_never_changes():
-    assert [list(process_order(slot_of(key), 4)) for key in ("ada", "eve")] == [[2, 3, 0, 1], [2, 3, 0, 1]]
+    assert [list(process_order(bucket_of(key), 4)) for key in ("ada", "eve")] == [[2, 3, 0, 1], [2, 3, 0, 1]]
 
 
 def test_keys_are_spread_evenly_over_processes_and_only_those_of_a_new_one_move():
-    owners = {count: [process_order(slot, count)[0] for slot in range(2000)] for count in (3, 4)}
+    owners = {count: [process_order(bucket, count)[0] for bucket in range(2000)] for count in (3, 4)}
     assert all(430 < share < 570 for share in Counter(owners[4]).values())
     assert {new for old, new in zip(owners[3], owners[4], strict=True) if old != new} == {3}
 

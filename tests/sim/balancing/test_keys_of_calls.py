@@ -12,7 +12,7 @@ import pytest
 import trio
 
 import rpcnet
-from rpcnet._core.balancing.affinity import Owners, slot_of
+from rpcnet._core.balancing.affinity import Owners, bucket_of
 from rpcnet.testing import run
 
 KEYS = [f"user:{number}" for number in range(12)]
@@ -78,7 +78,7 @@ async def started(cluster, count=3):
 
 
 def order_of(node, key):
-    return [each.name for each in Owners()._slots.of(node.workers.workers()).in_order(slot_of(key))]
+    return [each.name for each in Owners()._slots.of(node.workers.workers()).in_order(bucket_of(key))]
 
 
 def owners(node):
