@@ -49,7 +49,8 @@ class Talk:
         for outbox in tuple(self._outboxes):
             try:
                 outbox.send_nowait(message)
-            except trio.WouldBlock:  # The participant reads too slowly. Closing its outbox ends the link.
+            except (trio.WouldBlock, trio.BrokenResourceError):
+                # The participant reads too slowly, or the link is already ending. Closing its outbox ends the link.
                 self._outboxes.discard(outbox)
                 outbox.close()
 

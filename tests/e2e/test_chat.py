@@ -24,7 +24,7 @@ import rpcnet
 from _ports import free_address
 from examples.chat.history import History, Message
 from examples.chat.talk import Talk
-from rpcnet.testing import SimulatedCluster, SimulatedNode, run
+from rpcnet.testing import SimulatedCluster, SimulatedNode, random_schedule, run
 
 MEETING = "10.0.0.1:7946"
 """The address of the first one to come."""
@@ -144,6 +144,46 @@ def test_both_sides_of_a_partition_exchange_missed_messages(rpcnet_seed: int) ->
         await chat.all_heard(*texts)
 
     simulate(scenario, seed=rpcnet_seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(10))
+def test_a_message_that_has_reached_one_participant_reaches_all_after_a_random_schedule(seed: int) -> None:
+    people: dict[str, tuple[Talk, list[str]]] = {}
+
+    async def program(name: str) -> None:
+        heard: list[str] = []
+        talk = Talk(lambda message: heard.append(message.text))
+        people[name] = talk, heard
+        async with rpcnet.Node(name, seeds=[MEETING], services=[talk], config=rpcnet.NodeConfig.local()) as node:
+            await talk.keep_linked(node)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        rng = random.Random(seed)
+        hosts = [await cluster.spawn(program, name, name=name) for name in ("ann", "bob", "carl", "dora")]
+        await cluster.converged()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cluster.play, random_schedule(seed, nodes=len(hosts), seconds=25))
+            for number in range(50):
+                await trio.sleep(0.5)
+                host = rng.choice(hosts)
+                if host.is_running:
+                    Participant(host, *people[host.name]).say(str(number))
+        await cluster.converged(within=60)
+        chat = Chat(cluster, nursery, [Participant(host, *people[host.name]) for host in hosts])
+        await chat.all_heard(*{text for person in chat.people for text in person.heard})
+
+    run(scenario, seed=seed)
+
+
+def test_a_message_that_arrives_while_a_link_is_ending_is_shown_and_forwarded() -> None:
+    heard: list[Message] = []
+    talk = Talk(heard.append)
+    message = Message(1, "ann", 0, "lounge", "hello")
+    with talk._outbox() as ending, talk._outbox() as healthy:
+        ending.close()  # A call closes its stream of requests before its caller learns that the call has ended.
+        talk.hear(message)
+        assert heard == [healthy.receive_nowait()] == [message]
 
 
 @pytest.mark.slow
