@@ -1,9 +1,9 @@
 """Keeps the worker processes of a pool running, replaces them when necessary, and chooses a process for each call.
 
-A pool has a fixed number of *slots* (:class:`Slot`), each with an index. One Trio task keeps each slot filled, and the
-next process in a slot is the *successor* of the one before. ``process.py`` has the states of a process.
+A pool has a fixed number of *seats* (:class:`Seat`), each with an index. One Trio task keeps each seat filled, and the
+next process in a seat is the *successor* of the one before. ``process.py`` has the states of a process.
 
-For example, the task of slot 0 starts a process, and :meth:`PoolSupervisor.choose` gives it calls once it is ready. If
+For example, the task of seat 0 starts a process, and :meth:`PoolSupervisor.choose` gives it calls once it is ready. If
 the process crashes, the task starts another. To replace a process that still works, the task starts the successor
 first, and the old process exits when it has finished its calls.
 
@@ -25,7 +25,7 @@ Starting and restarting:
   methods for as long as they are connected, so a later process with other methods counts as a failed start.
 * A process that ends is restarted, with exponential backoff while processes end soon after their start.
 * If no process can start, the node does not start. A running node crashes when no process is serving, and every
-  slot has failed to start several times in a row.
+  seat has failed to start several times in a row.
 
 Choosing a process:
 
@@ -98,7 +98,7 @@ from .json_descriptions import JsonDescriptions
 from .launching import Launcher, spawn
 from .logs import log_levels
 from .placement import Placement
-from .pool_slot import Slot
+from .pool_seat import Seat
 from .process import Route, SentCall, State, WorkerProcess, why_not_started
 from .process_socket import Message
 from .random_states import RandomStates
@@ -195,11 +195,11 @@ class PoolSupervisor:
         """Where :meth:`_watch` waits while there is nothing to check."""
 
     def _init_processes(self) -> None:
-        """Create the empty slots, and the helpers that look at the processes."""
+        """Create the empty seats, and the helpers that look at the processes."""
         workers = self.settings.workers
-        self._slots = [Slot(index) for index in range(workers)]
-        self._failing: set[Slot] = set()
-        """The slots whose last start has failed, or whose start in progress has taken so long that it may hang."""
+        self._seats = [Seat(index) for index in range(workers)]
+        self._failing: set[Seat] = set()
+        """The seats whose last start has failed, or whose start in progress has taken so long that it may hang."""
         self._processes: list[WorkerProcess] = []
         """The processes that have not ended, the oldest first. The helpers share this list."""
         self._takers = PoolTakers(
@@ -232,18 +232,18 @@ class PoolSupervisor:
         self._ended_metrics: Sequence[Family] = ()
 
     def statistics(self) -> list[ProcessStatistics]:
-        """Return the state of each process, and of each slot that has none."""
+        """Return the state of each process, and of each seat that has none."""
         statistics = []
-        for slot in self._slots:
+        for seat in self._seats:
             down = ProcessStatistics(
-                pool=self.settings.app, index=slot.index, pid=None, state="down", calls=0, restarts=slot.restarts
+                pool=self.settings.app, index=seat.index, pid=None, state="down", calls=0, restarts=seat.restarts
             )
-            in_slot = [
+            in_seat = [
                 attrs.evolve(down, pid=process.pid, state=_state_of(process), calls=len(process.calls))
                 for process in self._processes
-                if process.index == slot.index
+                if process.index == seat.index
             ]
-            statistics += in_slot or [down]
+            statistics += in_seat or [down]
         return statistics
 
     @property
@@ -292,7 +292,7 @@ class PoolSupervisor:
         for process in self._processes:
             labels = {"pool": self.settings.app, "worker": str(process.index)}
             # A process and its successor would have the same labels, so only the current process gets them.
-            is_current = process is self._slots[process.index].current
+            is_current = process is self._seats[process.index].current
             parts.append((labels if is_current else None, process.metrics))
         return parts
 
@@ -309,8 +309,8 @@ class PoolSupervisor:
         outcome: Exception | None = None
         async with running_reaper() as reap, trio.open_nursery() as nursery:
             await nursery.start(self._reader.run)
-            for slot in self._slots:
-                nursery.start_soon(self._keep_filled, slot, nursery, reap, name=f"rpcnet worker process {slot.index}")
+            for seat in self._seats:
+                nursery.start_soon(self._keep_filled, seat, nursery, reap, name=f"rpcnet worker process {seat.index}")
             for task in (self._watch, self._replace_on_request, self._drain_with_node):
                 nursery.start_soon(task)
             try:
@@ -324,8 +324,8 @@ class PoolSupervisor:
             raise outcome
 
     async def _wait_entered(self) -> None:
-        """Wait until the first process has entered its services, or raise if every slot has failed to start."""
-        await self._until(lambda: self._services is not None or all(slot.failed_starts for slot in self._slots))
+        """Wait until the first process has entered its services, or raise if every seat has failed to start."""
+        await self._until(lambda: self._services is not None or all(seat.failed_starts for seat in self._seats))
         if self._services is None:
             raise self._error_of_start()
         self._on_described(self, self._services)
@@ -334,7 +334,7 @@ class PoolSupervisor:
 
     def _error_of_start(self) -> RpcNetError:
         """Return the error with which the node ends because no process can start."""
-        process = next(slot.last_failed for slot in self._slots if slot.last_failed is not None)
+        process = next(seat.last_failed for seat in self._seats if seat.last_failed is not None)
         return ConfigError(process.failure) if process.is_misconfigured else NodeCrashed(f"{process} {process.failure}")
 
     async def begin(self, node: Mapping[str, object]) -> None:
@@ -344,14 +344,14 @@ class PoolSupervisor:
             node: the argument of ``Message.NODE_RUNS``.
         """
         # A process only reports keys that should move if there is another process to move them to.
-        self._node = node = {**node, "moves_keys": len(self._slots) > 1}
+        self._node = node = {**node, "moves_keys": len(self._seats) > 1}
         entered = [process for process in self._processes if process.has_entered]
         for process in entered:
             process.tell(Message.NODE_RUNS, node)
         await self._until(lambda: not entered or any(process.state is not State.STARTING for process in entered))
         # By default, one ready process is enough for the node to start.
         if self.settings._waits_for_all:  # noqa: SLF001 - a pool and its supervisor are one component
-            await self._until(lambda: all(slot.finished_starts for slot in self._slots))
+            await self._until(lambda: all(seat.finished_starts for seat in self._seats))
         await trio.lowlevel.checkpoint()
 
     async def _stop_all(self) -> None:
@@ -410,17 +410,17 @@ class PoolSupervisor:
     # --- the life of a process
 
     @enable_ki_protection
-    async def _keep_filled(self, slot: Slot, nursery: trio.Nursery, reap: Callable[[int], None]) -> None:
-        """Start a process in a slot, and another whenever the current process stops serving or must be replaced."""
+    async def _keep_filled(self, seat: Seat, nursery: trio.Nursery, reap: Callable[[int], None]) -> None:
+        """Start a process in a seat, and another whenever the current process stops serving or must be replaced."""
         while not (self._is_closing or self._draining.is_set()):
-            slot.is_stale = False
-            slot.starts += 1
-            is_planned = slot.starts == 1 or slot.is_serving or slot.was_recycled
+            seat.is_stale = False
+            seat.starts += 1
+            is_planned = seat.starts == 1 or seat.is_serving or seat.was_recycled
             if not is_planned:
-                slot.restarts += 1
+                seat.restarts += 1
             process = WorkerProcess(
                 self._shown_app,
-                slot.index,
+                seat.index,
                 self.config.rpc.stream_window_bytes,
                 reader=self._reader,
                 on_message=self._take,
@@ -429,65 +429,65 @@ class PoolSupervisor:
             )
             self._processes.append(process)
             nursery.start_soon(self._run, process, reap)
-            await self._fill(slot, process)
-            await self._until(lambda: slot.is_stale or not slot.is_serving)
-            if not slot.is_serving:
-                await self._wait_before_restart(slot, process)
+            await self._fill(seat, process)
+            await self._until(lambda: seat.is_stale or not seat.is_serving)
+            if not seat.is_serving:
+                await self._wait_before_restart(seat, process)
 
-    async def _wait_before_restart(self, slot: Slot, process: WorkerProcess) -> None:
-        """Wait before the next start in a slot whose process has stopped serving, or could not start."""
+    async def _wait_before_restart(self, seat: Seat, process: WorkerProcess) -> None:
+        """Wait before the next start in a seat whose process has stopped serving, or could not start."""
         if process.needs_successor and not process.calls:  # Wait until its memory is free for the successor.
             await self._until(lambda: process not in self._processes)
         # The process may still be finishing jobs. If it has ended, `lost` has the methods that it was running.
         had_job = bool(process.jobs) or any(route.method.concurrency for route in process.lost)
-        if had_job or slot.was_recycled:
+        if had_job or seat.was_recycled:
             # Backoff is for a process that keeps failing by itself. If it was running a job, the job's input is the
             # likely reason for its end. If it was recycled, nothing has failed.
-            slot.pause = 0.0
+            seat.pause = 0.0
         else:
-            slot.pause = pause_before_restart(slot.pause, process.ready_since)
-        await trio.sleep(slot.pause)
+            seat.pause = pause_before_restart(seat.pause, process.ready_since)
+        await trio.sleep(seat.pause)
 
-    async def _fill(self, slot: Slot, process: WorkerProcess) -> None:
-        """Wait until a process has started or failed. A started process replaces the current process of its slot."""
+    async def _fill(self, seat: Seat, process: WorkerProcess) -> None:
+        """Wait until a process has started or failed. A started process replaces the current process of its seat."""
         begun = trio.current_time()
-        with trio.move_on_after(slot.longest_start) as overdue:
+        with trio.move_on_after(seat.longest_start) as overdue:
             await self._until(lambda: process.state is not State.STARTING)
         if overdue.cancelled_caught:
             # The start may hang. It is not given up, but no other process may count on a quick successor.
-            self._failing.add(slot)
+            self._failing.add(seat)
             self._note_change()
             await self._until(lambda: process.state is not State.STARTING)
-        slot.start_seconds = trio.current_time() - begun
-        slot.finished_starts += 1
+        seat.start_seconds = trio.current_time() - begun
+        seat.finished_starts += 1
         node_drains = self._node is not None and self._draining.is_set()
         # A start that was given up, for a newer reload or for the shutdown, does not count as a failed start.
         was_given_up = process.is_superseded or self._is_closing or node_drains
         if process.ready_since is not None:  # The start has succeeded, even if the process has ended since.
-            if slot.previous is not None:
-                self._limit(slot.previous)  # Its successor is being replaced too, so its time is up.
-            slot.previous = slot.current
-            slot.current = process
-            slot.failed_starts = 0
-            if slot.previous is not None:
-                self._retire(slot.previous)
+            if seat.previous is not None:
+                self._limit(seat.previous)  # Its successor is being replaced too, so its time is up.
+            seat.previous = seat.current
+            seat.current = process
+            seat.failed_starts = 0
+            if seat.previous is not None:
+                self._retire(seat.previous)
         elif not was_given_up:
-            self._note_failed_start(slot, process)
-        if slot.failed_starts:
-            self._failing.add(slot)
+            self._note_failed_start(seat, process)
+        if seat.failed_starts:
+            self._failing.add(seat)
         else:
-            self._failing.discard(slot)
+            self._failing.discard(seat)
         self._note_change()
 
-    def _note_failed_start(self, failed_slot: Slot, process: WorkerProcess) -> None:
-        """Count and log a failed start. Crash the node if no slot can start a process any more."""
-        failed_slot.failed_starts += 1
-        failed_slot.last_failed = process
+    def _note_failed_start(self, failed_seat: Seat, process: WorkerProcess) -> None:
+        """Count and log a failed start. Crash the node if no seat can start a process any more."""
+        failed_seat.failed_starts += 1
+        failed_seat.last_failed = process
         # If the node cannot start, `_wait_entered` raises the failure, so logging it would show it twice.
-        node_cannot_start = self._services is None and all(slot.failed_starts for slot in self._slots)
+        node_cannot_start = self._services is None and all(seat.failed_starts for seat in self._seats)
         if not node_cannot_start:
             self._log_failed_start(process)
-        if all(slot.failed_starts >= _MAX_FAILED_STARTS and not slot.is_serving for slot in self._slots):
+        if all(seat.failed_starts >= _MAX_FAILED_STARTS and not seat.is_serving for seat in self._seats):
             raise self._error_of_start()
 
     def _log_failed_start(self, process: WorkerProcess) -> None:
@@ -590,7 +590,7 @@ class PoolSupervisor:
         self._reload_problem = None
         for process in self._processes:
             # A successor that is still starting has older code, and its start may hang.
-            if not process.has_entered and self._slots[process.index].is_serving:
+            if not process.has_entered and self._seats[process.index].is_serving:
                 process.supersede()
         self._changes.unpark_all()
 
@@ -607,16 +607,16 @@ class PoolSupervisor:
             log.log(logging.WARNING if is_warning else logging.INFO, "%s is replaced, because %s", process, reason)
             self._note_change()
 
-    def _slot_to_renew(self) -> Slot | None:
-        """Return the slot of the oldest process that needs a successor, and whose own predecessor has ended.
+    def _seat_to_renew(self) -> Seat | None:
+        """Return the seat of the oldest process that needs a successor, and whose own predecessor has ended.
 
         If the process were replaced while its predecessor still runs, the predecessor's calls would be cut off after
         ``drain_timeout``.
         """
         for process in self._processes:
-            slot = self._slots[process.index]
-            if process.needs_successor and process.state is State.READY and slot.previous not in self._processes:
-                return slot
+            seat = self._seats[process.index]
+            if process.needs_successor and process.state is State.READY and seat.previous not in self._processes:
+                return seat
         return None
 
     def _is_spent(self, process: WorkerProcess) -> bool:
@@ -627,15 +627,15 @@ class PoolSupervisor:
             return False  # The process has had no job, so it is unknown how long jobs can wait.
         if self._draining.is_set():
             return False  # A draining node starts no successor.
-        slot = self._slots[process.index]
+        seat = self._seats[process.index]
         if self._failing:
             return False  # Starts are failing or hanging, so the successor may never come.
-        if slot.previous is not None and slot.previous.calls:
+        if seat.previous is not None and seat.previous.calls:
             return False  # The successor only starts when the predecessor has ended, which may take any time.
         # `least_time_left` is the shortest time to its deadline with which any job has reached this process. Assume
         # that future jobs can wait that long.
         patience = min(process.least_time_left, self.config.rpc.queue_timeout or math.inf)
-        return patience > slot.longest_start
+        return patience > seat.longest_start
 
     def _can_stop_early(self, process: WorkerProcess) -> bool:
         """Return whether an idle spent process may stop before its successor has been started."""
@@ -656,29 +656,29 @@ class PoolSupervisor:
     async def _replace_on_request(self) -> None:
         """Replace one process at a time, so that there is memory for its successor."""
         while True:
-            await self._until(lambda: self._node is not None and (self._wants_reload or bool(self._slot_to_renew())))
+            await self._until(lambda: self._node is not None and (self._wants_reload or bool(self._seat_to_renew())))
             if self._wants_reload:
                 self._wants_reload = False
                 await self._replace_all()
-            elif (slot := self._slot_to_renew()) is not None:
-                has_worked = await self._replace(slot)
+            elif (seat := self._seat_to_renew()) is not None:
+                has_worked = await self._replace(seat)
                 if not has_worked:
                     # Pause before the next attempt, unless a reload brings new code.
                     with trio.move_on_after(_LONGEST_PAUSE):
                         await self._until(lambda: self._wants_reload)
 
     async def _replace_all(self) -> None:
-        """Carry out a reload: replace the process of each slot, and stop at the first successor that cannot start."""
+        """Carry out a reload: replace the process of each seat, and stop at the first successor that cannot start."""
         arguments = self.settings._arguments  # noqa: SLF001 - as above
-        for slot in self._slots:
-            has_worked = await self._replace(slot)
+        for seat in self._seats:
+            has_worked = await self._replace(seat)
             if self._wants_reload:
-                return  # A newer reload begins again with the first slot.
+                return  # A newer reload begins again with the first seat.
             if not has_worked:
                 # With the new arguments, a process that crashes later could not restart either.
                 self.settings._arguments = self._working_arguments  # noqa: SLF001 - as above
                 log.error("the reload of %s has stopped; the remaining processes keep running", self.settings.app)
-                self._end_reload(f"{why_not_started(slot.last_failed)}; the old processes keep running")
+                self._end_reload(f"{why_not_started(seat.last_failed)}; the old processes keep running")
                 return
         self._working_arguments = arguments
         digests = " and ".join(f"{digest:08x}" for digest in self.code())
@@ -693,17 +693,17 @@ class PoolSupervisor:
         self._reload_problem = problem
         self._changes.unpark_all()
 
-    async def _replace(self, slot: Slot) -> bool:
-        """Make the task of a slot start a new process, and return whether that process has become ready."""
-        slot.is_stale = True
-        earlier_starts = slot.starts
-        old = slot.current
+    async def _replace(self, seat: Seat) -> bool:
+        """Make the task of a seat start a new process, and return whether that process has become ready."""
+        seat.is_stale = True
+        earlier_starts = seat.starts
+        old = seat.current
         self._changes.unpark_all()
-        await self._until(lambda: slot.finished_starts > earlier_starts)  # A start that began earlier does not count.
-        if slot.current is old:
+        await self._until(lambda: seat.finished_starts > earlier_starts)  # A start that began earlier does not count.
+        if seat.current is old:
             return False
         with trio.move_on_after(self.config.drain_timeout):  # The next replacement needs the old process's memory.
-            await self._until(lambda: slot.previous not in self._processes)
+            await self._until(lambda: seat.previous not in self._processes)
         return True
 
     # --- calls
@@ -760,12 +760,12 @@ class PoolSupervisor:
             spill_over: how crowded a process must be for the call to *spill over* to the next one, or ``NEVER``.
         """
         if spill_over == NEVER:
-            order = process_order(key_bucket, len(self._slots))  # Such a key never moves.
+            order = process_order(key_bucket, len(self._seats))  # Such a key never moves.
         else:
             order = self._placement.order(service, key_bucket)
         candidates = []
         for index in order:
-            process = self._slots[index].current
+            process = self._seats[index].current
             if process is None or process.state is not State.READY or service in process.not_ready:
                 continue
             if process.stalled_since is None or trio.current_time() - process.stalled_since < KEYS_STAY:

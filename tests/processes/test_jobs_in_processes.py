@@ -16,7 +16,7 @@ from _worker_apps import folder
 
 import rpcnet
 from rpcnet._core.codec.typed_arrays import ReceivedParts
-from rpcnet._processes import jobs, pool_slot, supervisor
+from rpcnet._processes import jobs, pool_seat, supervisor
 from rpcnet.service import Shape
 from test_released_api import last_release_and, unpack_release
 
@@ -228,7 +228,7 @@ async def test_a_worn_process_goes_on_if_its_jobs_cannot_wait_for_the_successor(
 
 
 async def test_a_worn_process_goes_on_if_the_start_of_its_successor_hangs(monkeypatch):
-    monkeypatch.setattr(pool_slot, "PATIENT_AFTER", 0)
+    monkeypatch.setattr(pool_seat, "PATIENT_AFTER", 0)
     async with lab(1, max_calls=1) as (node, _):
         (folder() / "slow start").touch()
         assert len({await node.stub(Lab, timeout=None).predict(item) for item in range(3)}) == 1

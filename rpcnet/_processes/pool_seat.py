@@ -1,4 +1,4 @@
-"""The state of one position in a pool of worker processes. ``supervisor.py`` keeps each position filled."""
+"""The state of one *seat* in a pool of worker processes. ``supervisor.py`` keeps each seat filled."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from .process import State, WorkerProcess
 
 
 @attrs.define(eq=False)
-class Slot:
-    """A position in the pool, which processes with the same index fill one after another.
+class Seat:
+    """A seat in the pool, which processes with the same index fill one after another.
 
-    The slot's task, ``PoolSupervisor._keep_filled``, repeats these steps:
+    The seat's task, ``PoolSupervisor._keep_filled``, repeats these steps:
 
     1. It clears ``is_stale``, adds 1 to ``starts``, and starts a process.
     2. It waits for the outcome, and adds 1 to ``finished_starts``. There are three outcomes:
@@ -23,7 +23,7 @@ class Slot:
        * Failed: the new process becomes ``last_failed``, and ``failed_starts`` grows. ``current`` may keep serving.
        * Given up for a newer reload or for the shutdown: none of these fields changes.
 
-    3. It waits until ``_replace`` sets ``is_stale``, or until the slot is not serving. If the slot is not serving, the
+    3. It waits until ``_replace`` sets ``is_stale``, or until the seat is not serving. If the seat is not serving, the
        task also sleeps for ``pause``.
     """
 
@@ -47,7 +47,7 @@ class Slot:
     start_seconds: float = 0.0
     """How long the last start has taken."""
     is_stale: bool = False
-    """Set to make the slot's task start a successor, although the current process still serves."""
+    """Set to make the seat's task start a successor, although the current process still serves."""
 
     @property
     def longest_start(self) -> float:
