@@ -301,8 +301,9 @@ class Session:
         self._touched = sharing.touch(dict.fromkeys(places + plan.places_of_code()))
         if plan.mirror is not None:
             owner = f"{socket.gethostname()} {self._name}"  # Each owner has its own cache directories on the host.
-            slot = plan.mirror.slot_of(self._name)  # the cache directory that the previous keeper has used, if any
-            mirror = tuple(MirrorSettings(tuple(plan.project), places, owner, slot, self._host.workers))
+            # The cache directory that the previous keeper has used, if any.
+            workspace = plan.mirror.workspace_of(self._name)
+            mirror = tuple(MirrorSettings(tuple(plan.project), places, owner, workspace, self._host.workers))
         # All settings are pickled as plain tuples, because the modules of their classes have other names on the host.
         settings = Settings(
             version=__version__,

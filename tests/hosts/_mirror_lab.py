@@ -40,7 +40,7 @@ class Host:
         self.serials = itertools.count()
         self.link = Link(lambda frame: self.agent.link.deliver(self._passing(frame)))
         self.agent = Agent(mirror.project, running, lambda frame: self.link.deliver(self._passing(frame)))
-        self.notices = self.agent.open_tree(name, mirror.slot_of(name), pack({}), below=None)
+        self.notices = self.agent.open_tree(name, mirror.workspace_of(name), pack({}), below=None)
         self.root = Path(self.agent.prefix + mirror.project.directory)
         self.data = self.root / "data"
         self.thread = threading.Thread(target=self.agent.serve)

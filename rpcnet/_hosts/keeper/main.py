@@ -112,7 +112,7 @@ class MirrorSettings(NamedTuple):
     """The directories that a host must share with the script to use them directly, without copies."""
     owner: str
     """Names the script's machine and the host. Each owner has its own cache directories for the copies."""
-    slot: str
+    workspace: str
     """The cache directory that the previous keeper has used for the copies; empty if there was none."""
     workers: int | None
     """The number of the host's worker processes, if the script has chosen it; also for the agent."""
@@ -307,7 +307,7 @@ class Keeper:
             if not works_in_place:
                 # The copies go below the directory that the user has chosen, or else into the user's cache.
                 below = None if settings.directory is None else Path.cwd()
-                notices = self._mirror.open_tree(mirror.owner, mirror.slot, settings.code, below=below)
+                notices = self._mirror.open_tree(mirror.owner, mirror.workspace, settings.code, below=below)
                 os.chdir(self._mirror.prefix + settings.script_directory)
         except ImportError as error:
             raise StartFailure(f"needs {error.name} for mirror=; install it there, or {_INSTALL}") from None

@@ -26,12 +26,12 @@ The terms:
 * A *moment* is a number from one counter in the script. Moments order submissions, results and transfers.
 * A *receipt* says that a transfer has covered all that happened before a moment. Each task and each result waits for a
   receipt that is later than its own moment.
-* The *turn* is the lock that a thread of the script holds to send files, to begin or end a round, or to add a host.
+* The *round lock* is held by a thread of the script to send files, to begin or end a round, or to add a host.
 
 ::
 
     the script                                              a host's keeper
-    Mirror -+- Sender -----+- Remote - Link === ssh === Link - Agent -+- Replica - Tree and Feed, in a Slot
+    Mirror -+- Sender -----+- Remote - Link === ssh === Link - Agent -+- Replica - Tree and Feed, in a Workspace
             +- Collection -+                                          +- Marks of the worker processes
                    +- Ledger - Aside
 

@@ -1,8 +1,9 @@
 """The host's side of ``mirror=``: answers the script's requests about files (``messages.py``), in a keeper's thread.
 
 The *script* is the user's program. A *host* is another machine that runs its tasks, and the *keeper* is the program
-that the script starts there. Usually a host keeps its copies of the script's files in a *tree*, which is in a *slot*,
-a directory of its cache (``slots.py``). A host that shares the script's disk needs no copies, and works *in place*.
+that the script starts there. Usually a host keeps its copies of the script's files in a *tree*, which is in a
+*workspace*, a directory of its cache (``workspaces.py``). A host that shares the script's disk needs no copies, and
+works *in place*.
 
 The agent greets the script, and then answers one request at a time. Typically, ``Store`` brings the inputs of tasks,
 ``Look`` searches for the files that tasks have changed, and ``Fetch`` sends these files. ``Settle`` says that the
@@ -21,10 +22,10 @@ must know about the tasks:
   changes in a report.
 
 If a keeper ends, its tree may keep changes that the script has never fetched. The next keeper must know whether these
-*leftovers* are valid. So each ``Commit`` records in the slot whether it is *delivering*, which means that the files of
-all finished tasks reach the script::
+*leftovers* are valid. So each ``Commit`` records in the workspace whether it is *delivering*, which means that the
+files of all finished tasks reach the script::
 
-    the slot was left   when                                   its leftovers are
+    workspace was left  when                                   its leftovers are
     delivering          in the middle of a run                 ABANDONED: from failed tasks; never the script's files
     not delivering      after the last commit of a run, or     INHERITED: perhaps outputs that the script still needs
                         while it has inherited leftovers
@@ -70,7 +71,7 @@ from .messages import (
     read_request,
 )
 from .replica import Replica
-from .slots import Slot, empty_unused, take_slot
+from .workspaces import Workspace, empty_unused, take_workspace
 
 _CLOSE_TIMEOUT = 2.0
 
@@ -78,7 +79,7 @@ _CLOSE_TIMEOUT = 2.0
 class _Mirrored(NamedTuple):
     """The parts of a host that has a tree."""
 
-    slot: Slot
+    workspace: Workspace
     replica: Replica
     """Stores the files that the script sends."""
     changes: Changes
@@ -104,8 +105,8 @@ class Agent:
         self._workers = workers
         self._project = Project(*project)
         self._marks = Marks(str(running))
-        self._slot: Slot | None = None
-        """The slot that this host has taken. :meth:`close` releases it, even if :meth:`open_tree` has failed midway."""
+        self._workspace: Workspace | None = None
+        """The workspace of this host. :meth:`close` releases it, even if :meth:`open_tree` has failed midway."""
         self._mirrored: _Mirrored | None = None
         """None on a host that works in place, and until :meth:`open_tree` has succeeded."""
         self._identity = ""
@@ -117,13 +118,13 @@ class Agent:
         """The path of the tree. The copy of the script's ``/a/b`` is ``prefix + "/a/b"``. Empty in place."""
 
     def open_tree(self, owner: str, preferred: str, code: bytes, *, below: Path | None) -> list[str]:
-        """Take a slot, put the code into its tree, and return warnings for the user.
+        """Take a workspace, put the code into its tree, and return warnings for the user.
 
         Args:
-            owner: names the script's machine and this host. With the project, it decides which slots are eligible.
-            preferred: the slot that this host had before it was lost, if any.
+            owner: names the script's machine and this host. With the project, it decides which workspaces are eligible.
+            preferred: the workspace that this host had before it was lost, if any.
             code: the archive of the program's code.
-            below: the directory for the slots; None for the user's cache.
+            below: the directory for the workspaces; None for the user's cache.
         """
         project = self._project
         places = [cache_directory(), cache_directory() / "mirrors"] if below is None else [below / f"{RESERVED}mirrors"]
@@ -133,16 +134,16 @@ class Agent:
         cache = places[-1].resolve()
         key = hashlib.sha256(ascii((owner, project.directory)).encode()).hexdigest()[:12]
         with self._working:
-            slot = self._slot = take_slot(cache, key, preferred)
-            notices = slot.take_notices() + empty_unused(cache)
-            replica = Replica(slot.directory, project)
+            workspace = self._workspace = take_workspace(cache, key, preferred)
+            notices = workspace.take_notices() + empty_unused(cache)
+            replica = Replica(workspace.directory, project)
             replica.drop_unlisted()  # Removes the copies that only an earlier run has mirrored.
             replica.sweep()  # Removes the code of that run, and moves away all other files that are not mirrored.
             self.prefix = replica.prefix
             self._lay_out(code)
-            self._identity = slot.identity()
-            leftovers = Origin.ABANDONED if slot.was_delivering else Origin.INHERITED
-            self._mirrored = _Mirrored(slot, replica, Changes(replica, self._marks, leftovers))
+            self._identity = workspace.identity()
+            leftovers = Origin.ABANDONED if workspace.was_delivering else Origin.INHERITED
+            self._mirrored = _Mirrored(workspace, replica, Changes(replica, self._marks, leftovers))
             return notices + replica.take_notices()
 
     def _lay_out(self, code: bytes) -> None:
@@ -169,7 +170,7 @@ class Agent:
         with self._working, contextlib.suppress(LinkClosed):
             # Prepare the answer to the first `Look` while the workers start. That is only safe if the last keeper has
             # ended in order, because after a crash an old process may still be writing.
-            was_released = self._slot is not None and self._slot.was_released
+            was_released = self._workspace is not None and self._workspace.was_released
             prepared = self._look(Look(is_early=False)) if was_released else None
             self.link.write_value(self._greeting())
             while True:
@@ -196,7 +197,7 @@ class Agent:
             return Births(list(self._scratch_names(request)))
         if self._mirrored is None:
             return Answer()
-        slot, replica, changes = self._mirrored
+        workspace, replica, changes = self._mirrored
         with replica.tree() as tree:
             match request:
                 case ListUsed():
@@ -223,8 +224,8 @@ class Agent:
                     changes.settle(request.stamps)
                 case Commit():
                     replica.index.commit()
-                    # The leftovers of a delivering slot are abandoned, which must not happen to valid outputs.
-                    slot.mark_delivering(is_delivering=not (request.is_last or changes.has_inherited))
+                    # The leftovers of a delivering workspace are abandoned, which must not happen to valid outputs.
+                    workspace.mark_delivering(is_delivering=not (request.is_last or changes.has_inherited))
         return Answer()
 
     def _scratch_names(self, request: ListBirths) -> set[str]:
@@ -301,9 +302,9 @@ class Agent:
         return changes.report(Activity(sorted(running) if request.is_early else [], doubt, repeated), scratch)
 
     def close(self) -> list[str]:
-        """Leave the slot after the node has ended, and return notices. If that fails, the next keeper cleans up."""
+        """Leave the workspace after the node has ended; return notices. If that fails, the next keeper cleans up."""
         self.link.close()
-        if self._slot is None or not self._working.acquire(timeout=_CLOSE_TIMEOUT):
+        if self._workspace is None or not self._working.acquire(timeout=_CLOSE_TIMEOUT):
             return []
         notices = []
         with contextlib.suppress(OSError):
@@ -317,8 +318,8 @@ class Agent:
                     notices.append(f"the next run fetches what has not come back, such as {self.prefix + late[0]!r}")
                     self._tell_script(self._project.shown(late[0]))
                 else:
-                    self._slot.mark_fetched()  # Records that the slot has no output that the script lacks.
-        self._slot.release()
+                    self._workspace.mark_fetched()  # Records that the workspace has no output that the script lacks.
+        self._workspace.release()
         return notices
 
     def _tell_script(self, text: str) -> None:

@@ -22,7 +22,7 @@ Further words of this file:
 * A host whose disk is full is *left out*: it gets no further tasks or files, and its copies are removed.
 * A *batch* is the tasks of one ``map`` or ``submit``. They may need the outputs of other batches, but not of their own.
 * To *commit* is to flush the fetched files to the script's disk, and to tell the hosts that these files are safe.
-* The *turn* is the lock ``Mirror._turn``, which a thread holds to send, to begin or end a round, or to add a host.
+* The *round lock* is ``Mirror._round_lock``, which a thread holds to send, to begin or end a round, or to add a host.
 * A ``Look`` asks a host which of its files have changed. With ``is_early``, a request assumes that tasks may still be
   running there, and leaves their files alone.
 * *Leftovers* are the files of a lost task that has run again. Both runs write the same files, so ``expects_leftovers``
@@ -39,8 +39,8 @@ The rules of this file:
   decision depends on whether a batch has begun since the receiver last got files; see ``in_place.py``.
 * A host that joins during a round first hands over the files that it still has from an earlier connection, and gets the
   script's files. Only then does it get a task.
-* To avoid deadlocks, a thread takes the turn before the locks of hosts, and only the holder of the turn takes the locks
-  of several hosts.
+* To avoid deadlocks, a thread takes the round lock before the locks of hosts, and only the holder of the round lock
+  takes the locks of several hosts.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class Mirror:
 
         event          interrupts                      is set by               is cleared by
         stop_sending   `begin_round`                   the executor            the executor
-        _ending        `send_changes`, and the         `end_round`, `close`    `end_round`, when it has the turn
+        _ending        `send_changes`, and the         `end_round`, `close`    `end_round`, when it has the round lock
                        second pass of `join`
         _closing       the first pass of `join`        `close`, `abandon`      nothing
 
@@ -130,10 +130,10 @@ class Mirror:
         self._retries = retries
         self._sender = Sender(project, self.ledger)
         self._reminders = Reminders(project.directory)
-        self._turn = threading.RLock()
+        self._round_lock = threading.RLock()
         """Held to send, to begin or end a round, and to add a host."""
         self._ending = threading.Event()
-        """Set while the end of a round waits for the turn. It interrupts a sending, which no task needs any more."""
+        """Set while the end of a round waits for the round lock. It interrupts a sending, which no task still needs."""
         self._closing = threading.Event()
         """Set for good when the mirror is closed or abandoned."""
         self._sending = Errand("rpcnet mirror", self._send_on_request)
@@ -176,10 +176,10 @@ class Mirror:
 
     # --- hosts come and go
 
-    def slot_of(self, host: str) -> str:
+    def workspace_of(self, host: str) -> str:
         """Return the name of the cache directory in which a host has last had its copies; empty if there is none."""
         remote = self.remotes.get(host)
-        # A prefix has the form `CACHE/SLOT/tree`.
+        # A prefix has the form `CACHE/WORKSPACE/tree`.
         return remote.prefix.split("/")[-2] if remote is not None and remote.prefix else ""
 
     def join(self, host: str, link: Link) -> list[str]:
@@ -187,12 +187,12 @@ class Mirror:
         remote = Remote(host, link, self.project)
         self._joining.add(link)
         try:
-            # The first pass copies most files without the turn, so that it does not hold up the other hosts. The second
-            # pass, with the turn, copies what has changed meanwhile. That pass must also stop for the end of the round,
-            # which is then waiting for the turn.
+            # The first pass copies most files without the round lock, so that it does not hold up the other hosts. The
+            # second pass, with the round lock, copies what has changed meanwhile. That pass must also stop for the end
+            # of the round, which is then waiting for the round lock.
             if problems := self._catch_up(remote, self._closing):
                 return problems
-            with self._turn:
+            with self._round_lock:
                 if problems := self._catch_up(remote, self._ending):
                     return problems
                 self._add(remote)
@@ -267,11 +267,11 @@ class Mirror:
 
     @contextlib.contextmanager
     def _all_hosts(self) -> Iterator[list[Remote]]:
-        """Hold the turn and the locks of all hosts, and yield the connected hosts.
+        """Hold the round lock and the locks of all hosts, and yield the connected hosts.
 
         After the block, remove the copies from the hosts that are left out.
         """
-        with self._turn, contextlib.ExitStack() as locks:
+        with self._round_lock, contextlib.ExitStack() as locks:
             for remote in self.remotes.values():  # also the lost hosts, whose threads may still be writing files
                 locks.enter_context(remote.lock)
             remotes = self._connected()
@@ -381,7 +381,7 @@ class Mirror:
     def close(self) -> list[str]:
         """Stop the threads, fetch and commit for the last time, and return the problems."""
         self._stop_threads()
-        self._ending.set()  # Interrupt a sending, which holds the turn that the next line needs.
+        self._ending.set()  # Interrupt a sending, which holds the round lock that the next line needs.
         with self._all_hosts() as remotes, contextlib.ExitStack() as parts:
             for part in (self._reminders, self._sender, self.ledger):
                 parts.callback(part.close)
@@ -438,7 +438,7 @@ class Mirror:
 
     def _send_on_request(self, moment: int) -> None:
         """In the sending thread: send, unless the receipt already covers the requested moment."""
-        with self._turn:
+        with self._round_lock:
             try:
                 if self.is_in_round and self.sent.moment < moment:
                     self.send_changes()
@@ -448,7 +448,7 @@ class Mirror:
         self.on_receipt()
 
     def send_changes(self) -> None:
-        """Send what the tasks need that have been submitted so far, and renew :attr:`sent`. Needs the turn."""
+        """Send what the tasks need that have been submitted so far, and renew :attr:`sent`. Needs the round lock."""
         moment = self.ledger.now()
         batches = self._batches
         in_place = HostsInPlace(self._in_place(), is_for_new_batch=batches > self._batches_at_sending)

@@ -1,33 +1,33 @@
-"""The *slots* in a host's cache: directories that keep the mirrored files between runs, to save sending them again.
+"""The *workspaces* in a host's cache: directories that keep the mirrored files between runs, to avoid resending them.
 
 A *host* runs tasks for the user's *script*, and a *keeper* is the program that serves one script there. An *output* is
-a file that a task has written. A slot has the mirrored files, and these small files:
+a file that a task has written. A workspace has the mirrored files, and these small files:
 
-* ``lock`` and ``owner`` say who uses the slot. The keeper locks the first, and puts the name of its machine into the
-  second, which is a link. Machines with a shared home directory may not share locks, so only that same machine takes
-  over a slot whose keeper has died.
-* ``used`` is touched by each keeper that takes the slot. A slot that was not used for 30 days is emptied.
-* ``unfetched`` exists until a keeper has seen that all outputs are back. Such slots are taken first, so that those
+* ``lock`` and ``owner`` say who uses the workspace. The keeper locks the first, and puts the name of its machine into
+  the second, which is a link. Machines with a shared home directory may not share locks, so only that same machine
+  takes over a workspace whose keeper has died.
+* ``used`` is touched by each keeper that takes the workspace. A workspace that was not used for 30 days is emptied.
+* ``unfetched`` exists until a keeper has seen that all outputs are back. Such workspaces are taken first, so that those
   outputs are fetched.
 * ``delivering`` tells a keeper whether the files that its predecessor has left unfetched are outputs; see below.
-* ``identity`` has random bytes, and ``notices`` has warnings for the next run; see the methods of :class:`Slot`.
+* ``identity`` has random bytes, and ``notices`` has warnings for the next run; see the methods of :class:`Workspace`.
 
 During a run, the script fetches the outputs of each task together with the task's result, and ``delivering`` exists.
 Suppose that the connection to the host is lost at that time. What the remaining files mean depends on who comes next:
 
 * If the same script reconnects, it has the outputs of all tasks that have succeeded. The remaining files belong to
   tasks that have failed or have run again, so they must not count as outputs.
-* If another run takes the slot, it knows nothing about those tasks, and must fetch the files as outputs.
+* If another run takes the workspace, it knows nothing about those tasks, and must fetch the files as outputs.
 
 So the marker ``delivering`` must only be valid for the very next keeper. It contains a modification time, and is
-*valid* while ``used`` still has that time. A keeper that takes the slot (:func:`take_slot`):
+*valid* while ``used`` still has that time. A keeper that takes the workspace (:func:`take_workspace`):
 
-1. notes whether the marker is valid, and ignores it unless this keeper's script has had the slot before;
+1. notes whether the marker is valid, and ignores it unless this keeper's script has had the workspace before;
 2. touches ``used``, which invalidates the marker;
 3. writes the marker again with the new time if it has counted in step 1, and otherwise removes it.
 
-A slot belongs to one project and one entry of ``hosts``, which together form its *key*. It is used by one keeper at a
-time, so a second script with the same key gets the slot with the next number.
+A workspace belongs to one project and one entry of ``hosts``, which together form its *key*. It is used by one keeper
+at a time, so a second script with the same key gets the workspace with the next number.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ from rpcnet._hosts.project import Project
 
 from .replica import Replica
 
-_MAX_SLOTS = 64
+_MAX_WORKSPACES = 64
 _UNUSED_SECONDS = 30 * 86400
 
 
-class Slot(NamedTuple):
+class Workspace(NamedTuple):
     """A directory that this process has taken."""
 
     directory: Path
@@ -56,10 +56,10 @@ class Slot(NamedTuple):
     was_released: bool
     """Whether its last keeper has released it before ending, or there was no earlier keeper."""
     was_delivering: bool
-    """Whether the same script has had the slot before, and its marker ``delivering`` is still valid."""
+    """Whether the same script has had the workspace before, and its marker ``delivering`` is still valid."""
 
     def identity(self) -> str:
-        """Return a text that differs from that of any other slot, also one with this path on a new machine."""
+        """Return a text that differs from that of any other workspace, also one with this path on a new machine."""
         path = self.directory / "identity"
         if not (path.exists() and path.stat().st_size):
             path.write_bytes(os.urandom(16))
@@ -79,7 +79,7 @@ class Slot(NamedTuple):
         (self.directory / "unfetched").unlink(missing_ok=True)
 
     def take_notices(self) -> list[str]:
-        """Return and delete the warnings that :func:`empty_unused` has left for the slot's own project."""
+        """Return and delete the warnings that :func:`empty_unused` has left for the workspace's own project."""
         notices = []
         path = self.directory / "notices"
         with contextlib.suppress(OSError):
@@ -92,30 +92,31 @@ class Slot(NamedTuple):
             (self.directory / "owner").unlink()
 
 
-def take_slot(cache: Path, key: str, preferred: str) -> Slot:
-    """Take a free slot of a key: the preferred slot, or else a slot with unfetched outputs, or else any other.
+def take_workspace(cache: Path, key: str, preferred: str) -> Workspace:
+    """Take a free workspace of a key: the preferred one, or else one with unfetched outputs, or else any other.
 
-    ``preferred`` is the slot that this script had before it lost the host; empty if there is none.
+    ``preferred`` is the workspace that this script had before it lost the host; empty if there is none.
     """
-    names = [f"{key}-{number}" for number in range(_MAX_SLOTS)]
-    # False sorts first, so the preferred slot leads, followed by the slots with the file `unfetched`.
+    names = [f"{key}-{number}" for number in range(_MAX_WORKSPACES)]
+    # False sorts first, so the preferred workspace leads, followed by the workspaces with the file `unfetched`.
     names.sort(key=lambda name: (name != preferred, not (cache / name / "unfetched").exists()))
     for name in names:
         (cache / name).mkdir(mode=0o700, exist_ok=True)
-        if (slot := _try_to_take(cache / name)) is not None:
+        if (workspace := _try_to_take(cache / name)) is not None:
             if name != preferred:  # The marker `delivering` is from another run, so it does not count.
-                slot = slot._replace(was_delivering=False)
-            (slot.directory / "used").touch()  # This invalidates the marker, so the next line renews or removes it.
-            slot.mark_delivering(is_delivering=slot.was_delivering)
+                workspace = workspace._replace(was_delivering=False)
+            # This invalidates the marker, so the next line renews or removes it.
+            (workspace.directory / "used").touch()
+            workspace.mark_delivering(is_delivering=workspace.was_delivering)
             with contextlib.suppress(OSError):  # a full disk must not keep outputs from leaving it
-                (slot.directory / "unfetched").touch()
-            return slot
+                (workspace.directory / "unfetched").touch()
+            return workspace
     remedy = f"if no script runs there, delete the links {cache / key}-*/owner"
-    raise OSError(f"{_MAX_SLOTS} trees of this project are in use; {remedy}")
+    raise OSError(f"{_MAX_WORKSPACES} trees of this project are in use; {remedy}")
 
 
-def _try_to_take(directory: Path) -> Slot | None:
-    """Take a slot; return None if another keeper has it, or may have it."""
+def _try_to_take(directory: Path) -> Workspace | None:
+    """Take a workspace; return None if another keeper has it, or may have it."""
     owner = directory / "owner"
     machine = socket.gethostname()
     with contextlib.ExitStack() as stack:
@@ -130,19 +131,19 @@ def _try_to_take(directory: Path) -> Slot | None:
         try:
             owner.symlink_to(machine)  # atomic with its content, also on NFS
         except FileExistsError:
-            # The last keeper has not released the slot. If it ran on this machine, the free lock proves that it has
-            # died, and the slot is taken over. A keeper on another machine may still be running.
+            # The last keeper has not released the workspace. If it ran on this machine, the free lock proves that it
+            # has died, and the workspace is taken over. A keeper on another machine may still be running.
             try:
                 if os.readlink(owner) != machine:
                     return None
             except FileNotFoundError:
                 return None
         stack.pop_all()
-        return Slot(directory, lock, was_released, _is_delivering(directory))
+        return Workspace(directory, lock, was_released, _is_delivering(directory))
 
 
 def _is_delivering(directory: Path) -> bool:
-    """Return whether a slot has a valid marker ``delivering``."""
+    """Return whether a workspace has a valid marker ``delivering``."""
     with contextlib.suppress(OSError):
         return (directory / "delivering").read_bytes() == _time_of_use(directory)
     return False
@@ -153,21 +154,26 @@ def _time_of_use(directory: Path) -> bytes:
 
 
 def empty_unused(cache: Path) -> list[str]:
-    """Remove the copies of scripts' files from old slots, and return notices of the outputs that were in them."""
+    """Remove the copies of scripts' files from old workspaces, and return notices of the outputs that were in them."""
     notices = []
     for used in list(cache.glob("*/used")):
         with contextlib.suppress(OSError):
-            if used.stat().st_mtime < time.time() - _UNUSED_SECONDS and (slot := _try_to_take(used.parent)) is not None:
+            if (
+                used.stat().st_mtime < time.time() - _UNUSED_SECONDS
+                and (workspace := _try_to_take(used.parent)) is not None
+            ):
                 try:
-                    replica = Replica(slot.directory, Project("/"))  # This project mirrors nothing, so all files go.
+                    # This project mirrors nothing, so all files go.
+                    replica = Replica(workspace.directory, Project("/"))
                     replica.drop_unlisted()
                     replica.sweep()
                     moved = replica.take_notices("no run has fetched them for 30 days")
                     notices += moved
-                    (slot.directory / "notices").write_text("\n".join(moved), "utf-8")
-                    if not moved:  # Otherwise `unfetched` stays, so the next run takes this slot and shows the notices.
-                        slot.mark_fetched()
+                    (workspace.directory / "notices").write_text("\n".join(moved), "utf-8")
+                    if not moved:
+                        # Otherwise `unfetched` stays, so the next run takes this workspace and shows the notices.
+                        workspace.mark_fetched()
                     used.unlink()
                 finally:
-                    slot.release()
+                    workspace.release()
     return notices
