@@ -4,7 +4,7 @@ Anyone can send the first packet of a QUIC connection, with a forged source addr
 CPU time. A QUIC endpoint therefore asks its :class:`Admission` at each step of a connection that it accepts::
 
     judge     for the first packet: admit it, ask for a token, or refuse it
-    begin     when the handshake starts; returns the connection's `Slot`
+    begin     when the handshake starts; returns the connection's `Claim`
     take      for each further datagram of the handshake
     verify    when the peer's certificate has been verified: is there room for the connection?
     end       when the connection has ended
@@ -94,15 +94,15 @@ class _Origin:
     """Connections of verified peers."""
     handshakes: int = 0
     """Connections in mid-handshake whose address was proved."""
-    slots: int = 0
+    claims: int = 0
     """All connections that started there and have not ended."""
 
 
 @attrs.define(eq=False)
-class Slot:
+class Claim:
     """One accepted connection, as it counts towards the limits.
 
-    A slot starts in the first of these states, and :meth:`Admission.verify` moves it to one of the other three::
+    A claim starts in the first of these states, and :meth:`Admission.verify` moves it to one of the other three::
 
         state         marked by          counts towards
         handshaking   `is_handshaking`   the limits on handshakes, which differ with `is_proved`
@@ -110,7 +110,7 @@ class Slot:
         reserved      `reserved_for`     only the peer's entry in `Admission.reserved`
         refused       none of the three  none of these limits; the peer is verified, but there was no room
 
-    In every state, the slot also counts in ``origin.slots`` and ``Admission.accepted``, until :meth:`Admission.end`.
+    In every state, the claim also counts in ``origin.claims`` and ``Admission.accepted``, until :meth:`Admission.end`.
     """
 
     origin: _Origin
@@ -188,7 +188,7 @@ class Admission:
         # has to prove its address first.
         if self._unproved >= self._share or not self._unproved_rate.has_room(now):
             return Verdict.RETRY
-        is_full = origin is not None and origin.slots >= config.max_connections_per_address
+        is_full = origin is not None and origin.claims >= config.max_connections_per_address
         return Verdict.RETRY if is_full else Verdict.ADMIT
 
     def _refuse(self, reason: str) -> Verdict:
@@ -209,10 +209,10 @@ class Admission:
             self._answers.left -= 1
         return has_room
 
-    def begin(self, source: Address, now: float, *, is_proved: bool) -> Slot:
+    def begin(self, source: Address, now: float, *, is_proved: bool) -> Claim:
         """Count a connection that was admitted. This takes the permit that :meth:`judge` has only checked for."""
         origin = self._origin(block_of(source[0]), now)
-        origin.slots += 1
+        origin.claims += 1
         if is_proved:
             origin.proved.left -= 1.0
             origin.handshakes += 1
@@ -221,42 +221,42 @@ class Admission:
             self._unproved += 1
         self.accepted += 1
         self.handshaking += 1
-        return Slot(origin, is_proved, bytes_left=self._bytes)
+        return Claim(origin, is_proved, bytes_left=self._bytes)
 
-    def has_room(self, slot: Slot, data: bytes) -> bool:
+    def has_room(self, claim: Claim, data: bytes) -> bool:
         """Return whether a datagram fits into the bytes that its handshake may still receive; :meth:`take` counts it.
 
         Early data may use half of the connection's bytes, so that the rest of the handshake always has room.
         """
         is_early = bool(data[0] & _LONG_HEADER) and data[0] & _TYPE_MASK == _EARLY_TYPE
         kept_for_handshake = self._bytes // 2 if is_early else 0
-        return len(data) <= slot.bytes_left - kept_for_handshake
+        return len(data) <= claim.bytes_left - kept_for_handshake
 
-    def take(self, slot: Slot, data: bytes) -> bool:
+    def take(self, claim: Claim, data: bytes) -> bool:
         """Count a datagram of a connection in mid-handshake; return whether to process it."""
-        if not self.has_room(slot, data):
+        if not self.has_room(claim, data):
             return False
-        slot.bytes_left -= len(data)
+        claim.bytes_left -= len(data)
         return True
 
-    def verify(self, slot: Slot, name: str = "") -> bool:
+    def verify(self, claim: Claim, name: str = "") -> bool:
         """Record that the peer of a connection is verified; return whether there is room for it.
 
         The limits on connections apply only now, after the handshake, so that a refusal and its reason are
         authenticated.
         """
-        self._end_handshake(slot)
+        self._end_handshake(claim)
         if self.reserved.get(name):  # `name` is the peer's verified name. `end` gives the reserved connection back.
             self.reserved[name] -= 1
-            slot.reserved_for = name
+            claim.reserved_for = name
             return True
-        slot.is_verified = self.has_slot(slot)
-        if slot.is_verified:
-            slot.origin.verified += 1
+        claim.is_verified = self.is_within_limits(claim)
+        if claim.is_verified:
+            claim.origin.verified += 1
             self._verified += 1
-        return slot.is_verified
+        return claim.is_verified
 
-    def has_slot(self, slot: Slot) -> bool:
+    def is_within_limits(self, claim: Claim) -> bool:
         """Return whether the connection would be within the limits on connections if its peer were verified now.
 
         This counts nothing. But if the answer is no, it records the limit in :attr:`reason`.
@@ -264,31 +264,31 @@ class Admission:
         config = self._config
         if self._verified >= config.max_connections:
             self._refuse(f"RpcConfig.max_connections = {config.max_connections} is reached")
-        elif slot.origin.verified >= config.max_connections_per_address:
+        elif claim.origin.verified >= config.max_connections_per_address:
             limit = f"RpcConfig.max_connections_per_address = {config.max_connections_per_address}"
             self._refuse(f"{limit} is reached by this address")
         else:
             return True
         return False
 
-    def end(self, slot: Slot) -> None:
+    def end(self, claim: Claim) -> None:
         """Record that a connection has ended."""
-        if slot.is_handshaking:
-            self._end_handshake(slot)
-        if slot.reserved_for is not None:
-            self.reserved[slot.reserved_for] += 1
-        slot.origin.slots -= 1
-        if slot.is_verified:
-            slot.origin.verified -= 1
+        if claim.is_handshaking:
+            self._end_handshake(claim)
+        if claim.reserved_for is not None:
+            self.reserved[claim.reserved_for] += 1
+        claim.origin.claims -= 1
+        if claim.is_verified:
+            claim.origin.verified -= 1
             self._verified -= 1
         self.accepted -= 1
 
-    def _end_handshake(self, slot: Slot) -> None:
+    def _end_handshake(self, claim: Claim) -> None:
         """Stop counting a connection as a handshake in progress."""
-        slot.is_handshaking = False
+        claim.is_handshaking = False
         self.handshaking -= 1
-        if slot.is_proved:
-            slot.origin.handshakes -= 1
+        if claim.is_proved:
+            claim.origin.handshakes -= 1
         else:
             self._unproved -= 1
 
@@ -307,7 +307,7 @@ class Admission:
     def _forget_idle(self) -> None:
         """Forget the least recently active half of the addresses, except those with connections."""
         for block in list(self._origins)[: _MAX_ORIGINS // 2]:
-            if not self._origins[block].slots:
+            if not self._origins[block].claims:
                 del self._origins[block]
 
 

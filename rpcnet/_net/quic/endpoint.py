@@ -12,7 +12,7 @@ A *link* is one connection (``link.py``), and its *handler* is the session that 
 implementation of QUIC: the native engine, or the Python engine on aioquic. Each engine has a subclass, which knows how
 datagrams find their connection and how events arrive. A peer is *verified* when its certificate has been checked;
 ``link.proof`` is None until then. A link is *dialled* if this side has opened it, and *accepted* otherwise. Only an
-accepted link has a *slot*, with which ``admission.py`` counts it towards the limits on connections.
+accepted link has a *claim*, with which ``admission.py`` counts it towards the limits on connections.
 
 These attributes of a link say how far it is from its end. Each is None until it is set::
 
@@ -391,7 +391,7 @@ class QuicEndpoint(ABC):
         """
         link = QuicLink(make_engine, None, self._mark_dirty, deadline=now + self._config.connect_timeout)
         self._links[link] = None
-        link.slot = self._admission.begin(source, now, is_proved=is_proved)
+        link.claim = self._admission.begin(source, now, is_proved=is_proved)
         return link
 
     # --- events
@@ -425,7 +425,7 @@ class QuicEndpoint(ABC):
         # The event must also be held in two further cases:
         # * The link is beyond the limits on connections, so it would be refused after its handshake.
         # * An earlier event is waiting in `link.held`, and this event must not overtake it.
-        is_within_limits = link.slot is None or self._admission.has_slot(link.slot)
+        is_within_limits = link.claim is None or self._admission.is_within_limits(link.claim)
         name = self._early_name(link) if is_within_limits and not link.held else None
         if self._accept_early is None or name is None:
             link.held.append(event)
@@ -457,8 +457,8 @@ class QuicEndpoint(ABC):
         link.proof = proof
         link.peer_name = proof.name
         link.is_early = False
-        # Only an accepted link has a slot, and counts towards the limits of connections.
-        if link.slot is not None and not self._admission.verify(link.slot, proof.name):
+        # Only an accepted link has a claim, and counts towards the limits of connections.
+        if link.claim is not None and not self._admission.verify(link.claim, proof.name):
             reason = self._admission.reason
             self._count.refused += 1
             self._warn(_NO_ROOM, format_address(link.address), reason)
@@ -673,8 +673,8 @@ class QuicEndpoint(ABC):
         """Mark a link as closed, and stop counting it towards the limits."""
         link.closed = reason
         del self._links[link]
-        if link.slot is not None:
-            self._admission.end(link.slot)
+        if link.claim is not None:
+            self._admission.end(link.claim)
 
     def _forget(self, link: QuicLink) -> None:
         """Remove the connection ids of a link from the routes."""

@@ -42,7 +42,7 @@ from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import RpcConfig
 from rpcnet.errors import RpcNetError, SecurityError
 
-from .admission import Slot
+from .admission import Claim
 from .close import LinkClosed
 from .connection import Connection, SessionTicket
 from .tickets import Memory, Proof, Ticket, TicketStore
@@ -139,6 +139,7 @@ class _LinkState:
     __slots__ = (
         "acked",
         "cids",
+        "claim",
         "close_packets",
         "close_repeats_left",
         "closing",
@@ -154,7 +155,6 @@ class _LinkState:
         "new_ticket",
         "proof",
         "reason",
-        "slot",
         "ticket",
         "touched",
         "wake_at",
@@ -192,7 +192,7 @@ class _LinkState:
         """The ticket that was sent to the peer. It becomes valid only when the peer is verified."""
         self.proof: Proof | None = None
         """The peer's verified name and certificates; None during the handshake."""
-        self.slot: Slot | None = None
+        self.claim: Claim | None = None
         """The link's share of the limits on accepted connections; None if it was dialled."""
         self.memory: Memory = Memory()
         """Holds the value of ``remember``. Tickets refer to this object too, and so pass it to the next link."""

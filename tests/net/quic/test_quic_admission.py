@@ -12,7 +12,7 @@ from _quic_pair import CLIENT, SERVER, EarlyRecorder, Pair, Recorder, aioquic_se
 from aioquic.quic.connection import QuicConnectionState
 
 from rpcnet._net.addresses import Address
-from rpcnet._net.quic.admission import Admission, Slot, Verdict
+from rpcnet._net.quic.admission import Admission, Claim, Verdict
 from rpcnet._net.quic.endpoint import CLOSE_TOO_MANY, CloseKind
 from rpcnet._net.quic.python_engine.engine import Engine
 from rpcnet._net.quic.python_engine.first_packets import RetryTokens
@@ -454,15 +454,15 @@ def test_the_handshake_budget_refills_to_at_most_one_second() -> None:
 def test_a_reserve_is_only_for_its_name_is_limited_and_is_returned() -> None:
     strict = admission(max_connections=1)
     strict.reserved["node"] = 2
-    slots = [strict.begin(GOOD, 0.0, is_proved=True) for _ in range(7)]
+    claims = [strict.begin(GOOD, 0.0, is_proved=True) for _ in range(7)]
     names = ["node", "client", "client", "node", "node"]
-    assert list(map(strict.verify, slots, names)) == [True, True, False, True, False]
-    strict.end(slots.pop(4))  # a refused one returns nothing
+    assert list(map(strict.verify, claims, names)) == [True, True, False, True, False]
+    strict.end(claims.pop(4))  # a refused one returns nothing
     assert strict.reserved == {"node": 0}
-    strict.end(slots.pop(0))
-    assert list(map(strict.verify, slots[-2:], ["client", "node"])) == [False, True]
-    for slot in slots:
-        strict.end(slot)
+    strict.end(claims.pop(0))
+    assert list(map(strict.verify, claims[-2:], ["client", "node"])) == [False, True]
+    for claim in claims:
+        strict.end(claim)
     assert (strict.reserved, strict._verified, strict.accepted) == ({"node": 2}, 0, 0)
 
 
@@ -473,29 +473,29 @@ def test_the_counters_are_consistent_and_the_limits_hold_for_any_sequence() -> N
         strict = admission(
             max_connections=20, max_unauthenticated=8, max_connections_per_address=5, max_handshakes_per_second=1000
         )
-        alive: list[Slot] = []
+        alive: list[Claim] = []
         for step in range(400):
             source, is_proved = spoofed(rng.randrange(6)), rng.random() < 0.5
             act = rng.random()
             if act < 0.5 and strict.judge(source, step / 10, is_proved=is_proved) is Verdict.ADMIT:
                 alive.append(strict.begin(source, step / 10, is_proved=is_proved))
             elif act < 0.75 and alive:
-                slot = rng.choice(alive)
-                if not slot.is_verified and not strict.verify(slot):
-                    alive.remove(slot)
-                    strict.end(slot)
+                claim = rng.choice(alive)
+                if not claim.is_verified and not strict.verify(claim):
+                    alive.remove(claim)
+                    strict.end(claim)
             elif alive:
                 strict.end(alive.pop(rng.randrange(len(alive))))
-            handshaking = [slot for slot in alive if not slot.is_verified]
+            handshaking = [claim for claim in alive if not claim.is_verified]
             assert strict.accepted == len(alive)
-            assert strict._verified == sum(slot.is_verified for slot in alive) <= 20
+            assert strict._verified == sum(claim.is_verified for claim in alive) <= 20
             assert strict.handshaking == len(handshaking) <= 8
-            assert strict._unproved == sum(not slot.is_proved for slot in handshaking) <= 2
+            assert strict._unproved == sum(not claim.is_proved for claim in handshaking) <= 2
             for origin in strict._origins.values():
-                mine = [slot for slot in alive if slot.origin is origin]
-                assert origin.slots == len(mine)
-                assert origin.verified == sum(slot.is_verified for slot in mine) <= 5
-                assert origin.handshakes == sum(slot.is_proved and not slot.is_verified for slot in mine) <= 2
+                mine = [claim for claim in alive if claim.origin is origin]
+                assert origin.claims == len(mine)
+                assert origin.verified == sum(claim.is_verified for claim in mine) <= 5
+                assert origin.handshakes == sum(claim.is_proved and not claim.is_verified for claim in mine) <= 2
         while alive:
             strict.end(alive.pop())
         assert strict.accepted == strict.handshaking == strict._unproved == 0

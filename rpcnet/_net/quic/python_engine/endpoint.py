@@ -11,7 +11,7 @@ calls ``_settle`` for each touched link, and finally *flushes*: it sends the pac
 A link is *dialled* if this side has opened it (``_connect``), and *accepted* otherwise (``_admit``). These attributes
 tell its state:
 
-* ``slot`` is an accepted link's share of the limits on connections; None for a dialled link.
+* ``claim`` is an accepted link's share of the limits on connections; None for a dialled link.
 * ``proof`` is set when the peer's certificate has been verified, which ends the handshake.
 * ``carries_data`` is true from then until the link is closed. With *early data* (0-RTT), which a client with a session
   ticket sends during the handshake, it is true sooner.
@@ -119,7 +119,7 @@ class AioquicEndpoint(QuicEndpoint):
         link = self._routes.get(id_in_long_header(data) if is_long else data[1 : 1 + CID_BYTES])
         if link is None or link.proof is not None or link.closed is not None:  # With `proof`, the handshake is over.
             return False
-        return link.slot is None or self._admission.has_room(link.slot, data)  # Only accepted links have a slot.
+        return link.claim is None or self._admission.has_room(link.claim, data)  # Only accepted links have a claim.
 
     def _feed(self, link: QuicLink, data: bytes, source: Address, now: float) -> None:
         """Pass a datagram to the connection of its link, unless the link has ended or its handshake is too long."""
@@ -128,7 +128,7 @@ class AioquicEndpoint(QuicEndpoint):
             self._repeat_close(link)  # The peer still sends, so it may have missed the close.
             return
         # Until its peer is verified, an accepted link may only receive a limited number of bytes.
-        if link.proof is None and link.slot is not None and not self._admission.take(link.slot, data):
+        if link.proof is None and link.claim is not None and not self._admission.take(link.claim, data):
             self._count.refused += 1
             return
         self._count.datagrams += 1
