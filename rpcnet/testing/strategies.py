@@ -7,15 +7,15 @@ of the simplest kinds, at early and round times, on nodes with low numbers::
     async def test_the_cache_survives(simulated_cluster: SimulatedCluster, schedule: FaultSchedule) -> None: ...
 
 Hypothesis *shrinks* a failing example by making the numbers that it has drawn smaller. This file arranges the numbers
-so that smaller numbers mean a simpler schedule. A schedule has ``max_faults`` *slots*. Each slot is a fixed set of
-drawn numbers (``_Slot``), which becomes one fault or none.
+so that smaller numbers mean a simpler schedule. A schedule has ``max_faults`` *drafts*. Each draft is a fixed set of
+drawn numbers (``_Draft``), which becomes one fault or none.
 
 The rules of this file:
 
 * Every fault is built from the same few numbers, whatever its kind. The number for the kind also decides whether the
-  slot has a fault at all. So each number can shrink without changing the meaning of the others, and a fault can be
+  draft has a fault at all. So each number can shrink without changing the meaning of the others, and a fault can be
   removed without moving another fault.
-* The time of a fault is drawn relative to the previous slot, so that related faults move together.
+* The time of a fault is drawn relative to the previous draft, so that related faults move together.
 * For the kind, a smaller number means an earlier kind in ``SIMPLEST_FIRST``.
 * A time is drawn as two numbers: first its fraction of a second, where a smaller number means a rounder fraction, and
   then its whole seconds. So times become round before they become early.
@@ -78,9 +78,9 @@ _SHORTEST = 0.1
 """The minimum duration of a fault, in seconds."""
 _MOST_FAULTS = 1000
 _SPREAD = 1.5
-"""Sets the longest gap between two slots, which is ``_SPREAD * seconds / max_faults``, rounded up.
+"""Sets the longest gap between two drafts, which is ``_SPREAD * seconds / max_faults``, rounded up.
 
-For 20 seconds and 5 slots, that is 6 seconds. A slot that falls after the end of the schedule has no fault.
+For 20 seconds and 5 drafts, that is 6 seconds. A draft that falls after the end of the schedule has no fault.
 """
 
 # The *amount* of a fault is its strength, as an index into one of these tables. The values are seconds, except for the
@@ -235,13 +235,13 @@ def _is_possible(kind: type[ClusterFault], nodes: int, survivors: int) -> bool:
 
 
 @attrs.frozen
-class _Slot:
+class _Draft:
     """What Hypothesis draws for one possible fault."""
 
     gap: float
-    """Seconds since the previous slot."""
+    """Seconds since the previous draft."""
     kind: int
-    """An index into the allowed kinds; negative if the slot has no fault."""
+    """An index into the allowed kinds; negative if the draft has no fault."""
     where: int
     """``_Numbers.first`` and ``_Numbers.second``, combined as ``second * nodes + first``."""
     length: float
@@ -258,36 +258,36 @@ def _schedules(  # noqa: PLR0917 - called by Hypothesis
 ) -> FaultSchedule:
     """Draw a schedule. The arguments are those of :func:`fault_schedules`."""
     longest_gap = min(seconds, math.ceil(_SPREAD * seconds / max(1, max_faults)))
-    slot_strategy = _slots(len(kinds), nodes, seconds, longest_gap)
-    slots: list[_Slot] = [draw(slot_strategy) for _ in range(max_faults)]
+    draft_strategy = _drafts(len(kinds), nodes, seconds, longest_gap)
+    drafts: list[_Draft] = [draw(draft_strategy) for _ in range(max_faults)]
 
-    # Turn each slot into a fault, or into none.
+    # Turn each draft into a fault, or into none.
     faults_with_keys: list[tuple[tuple[float, int, int], ClusterFault]] = []
     gone: set[int] = set()
     at = 0.0
-    for slot in slots:
-        at = round(at + slot.gap, 3)
+    for draft in drafts:
+        at = round(at + draft.gap, 3)
         seconds_left = round(seconds - at, 3)
-        if slot.kind < 0 or seconds_left < _SHORTEST:
+        if draft.kind < 0 or seconds_left < _SHORTEST:
             continue
-        second, first = divmod(slot.where, nodes)
-        length = min(max(slot.length, _SHORTEST), seconds_left)
-        build = _BUILDERS[kinds[slot.kind]]
-        fault = build(_Numbers(nodes, at, first, second, length, slot.amount, slot.shuffle))
+        second, first = divmod(draft.where, nodes)
+        length = min(max(draft.length, _SHORTEST), seconds_left)
+        build = _BUILDERS[kinds[draft.kind]]
+        fault = build(_Numbers(nodes, at, first, second, length, draft.amount, draft.shuffle))
         if isinstance(fault, _GONE):
             if len(gone | {fault.node}) > nodes - survivors:
                 continue  # Too few nodes would survive.
             gone.add(fault.node)
-        sort_key = (at, slot.kind, slot.where)
+        sort_key = (at, draft.kind, draft.where)
         faults_with_keys.append((sort_key, fault))
     faults_with_keys.sort(key=lambda pair: pair[0])
     return FaultSchedule(nodes, [fault for _, fault in faults_with_keys])
 
 
 @st.composite
-def _slots(draw: Draw, kinds: int, nodes: int, seconds: float, longest_gap: float) -> _Slot:
-    """Draw one slot, given the number of kinds. Half of all slots have no fault."""
-    return _Slot(
+def _drafts(draw: Draw, kinds: int, nodes: int, seconds: float, longest_gap: float) -> _Draft:
+    """Draw one draft, given the number of kinds. Half of all drafts have no fault."""
+    return _Draft(
         gap=draw(_times(longest_gap)),
         # Hypothesis shrinks the drawn number towards 0. That makes `kind` negative, which means no fault.
         kind=draw(st.integers(0, 2 * kinds - 1)) - kinds,

@@ -24,7 +24,7 @@ from collections import deque
 from rpcnet.errors import ProtocolError
 
 ITEM_OVERHEAD = 64
-"""The cost of a value besides its encoded length, in bytes: the headers of an object and a frame, a slot in a queue."""
+"""The cost of a value besides its encoded length, in bytes: the headers of an object and a frame, and a queue entry."""
 MAX_GROWTH_FACTOR = 16
 """With the default window, this fills a path of 1 Gbit/s with a round trip of 130 ms."""
 

@@ -2,10 +2,10 @@
 
 Python randomizes only the hashes of strings. A peer can choose the hashes of numbers, and of objects that hash like
 them. Counting equal hashes is not enough either, because keys with different hashes can collide too: small integers can
-be chosen so that each probes the slots of all earlier ones.
+be chosen so that each probes the buckets of all earlier ones.
 
 So before the real container is filled, this file simulates it. It places the hashes in a table as CPython would, and
-counts the *steps*: how often a key finds its slot taken. The simulation stops as soon as there are too many.
+counts the *steps*: how often a key finds its bucket taken. The simulation stops as soon as there are too many.
 
 The rules of this file:
 
@@ -31,14 +31,14 @@ MAX_COLLISIONS = 256
 STEPS_PER_KEY = 32
 """How many steps a key may take, on average.
 
-In a table with more than 65,536 slots, the allowance grows with the square root of the size. That is needed for
+In a table with more than 65,536 buckets, the allowance grows with the square root of the size. That is needed for
 harmless keys that are multiples of a power of two: 100,000 of these take up to 28 steps each, and 1,400,000 up to 132.
 """
 
 _SPARE_STEPS = MAX_COLLISIONS**2 // 2
 """Steps that a container may take in addition. They are enough for ``MAX_COLLISIONS`` keys with the same hash."""
 _SET_WINDOW = 10
-"""How many neighbouring slots a set tries in one step."""
+"""How many neighbouring buckets a set tries in one step."""
 _LARGE_SET = 50_000
 """A set with more elements grows less at a time."""
 
@@ -73,16 +73,16 @@ def check_elements(hashes: Sequence[int]) -> None:
     """Raise :class:`Colliding` if a set would take too many steps for elements with these hashes."""
     table = _Table(window=_SET_WINDOW)
     count = 0  # how many elements have been placed
-    table.refill(8, ())  # An empty set has eight slots.
-    # A set grows when three fifths of its slots are used, rounded up. It then inserts its elements in the order of
-    # their old slots, into a table for four times as many elements, or twice as many if it is large.
-    while (full := math.ceil((len(table.slots) - 1) * 3 / 5)) <= len(hashes):
+    table.refill(8, ())  # An empty set has eight buckets.
+    # A set grows when three fifths of its buckets are used, rounded up. It then inserts its elements in the order of
+    # their old buckets, into a table for four times as many elements, or twice as many if it is large.
+    while (full := math.ceil((len(table.buckets) - 1) * 3 / 5)) <= len(hashes):
         table.place(hashes[count:full])
         count = full
         size = 1 << (count * (2 if count > _LARGE_SET else 4)).bit_length()
-        # Python evaluates `table.slots` when it creates the generator, before `refill` replaces that list. So the
-        # generator reads the old slots.
-        table.refill(size, (slot for slot in table.slots if slot is not None))
+        # Python evaluates `table.buckets` when it creates the generator, before `refill` replaces that list. So the
+        # generator reads the old buckets.
+        table.refill(size, (bucket for bucket in table.buckets if bucket is not None))
     table.place(hashes[count:])
 
 
@@ -91,40 +91,40 @@ class _Table:
     """A hash table that is probed like those in CPython's ``dictobject.c`` and ``setobject.c``."""
 
     window: int
-    """How many neighbouring slots are tried before the next step. It is 1 for a dict."""
-    slots: list[int | None] = attrs.Factory(list)
+    """How many neighbouring buckets are tried before the next step. It is 1 for a dict."""
+    buckets: list[int | None] = attrs.Factory(list)
     steps_left: int = _SPARE_STEPS
 
     def refill(self, size: int, hashes: Iterable[int]) -> None:
-        """Replace the slots by a table of this size, and insert the hashes."""
-        self.slots = [None] * size
+        """Replace the buckets by a table of this size, and insert the hashes."""
+        self.buckets = [None] * size
         self.place(hashes)
 
     def place(self, hashes: Iterable[int]) -> None:
         """Insert hashes, or raise :class:`Colliding` if they use up the allowed steps."""
-        slots = self.slots
+        buckets = self.buckets
         window = self.window
         left = self.steps_left
-        mask = len(slots) - 1
-        allowed = max(STEPS_PER_KEY, math.isqrt(len(slots)) // 8)
+        mask = len(buckets) - 1
+        allowed = max(STEPS_PER_KEY, math.isqrt(len(buckets)) // 8)
         # Each key adds its allowance to a common budget, and each collision takes one step from the budget. `paced`
         # only lets other threads run during a long loop.
         for key_hash in paced(hashes):
             left += allowed
             at = key_hash & mask
             perturb = key_hash % (1 << 64)  # the hash as an unsigned number; the name is CPython's
-            while slots[at] is not None:
-                # A set first looks for a free slot among the neighbours, which does not count as a step.
-                if window > 1 and at + window <= len(slots) and None in slots[at : at + window]:
-                    at = slots.index(None, at)
+            while buckets[at] is not None:
+                # A set first looks for a free bucket among the neighbours, which does not count as a step.
+                if window > 1 and at + window <= len(buckets) and None in buckets[at : at + window]:
+                    at = buckets.index(None, at)
                     break
-                # This is CPython's formula for the next slot.
+                # This is CPython's formula for the next bucket.
                 perturb >>= 5
                 at = (at * 5 + perturb + 1) & mask
                 left -= 1
                 if left < 0:
                     raise Colliding
-            slots[at] = key_hash
+            buckets[at] = key_hash
         self.steps_left = left
 
 

@@ -67,7 +67,7 @@ class Limits:
     max_collisions: int = MAX_COLLISIONS
     """How many keys may have the same hash."""
     steps_per_key: int = STEPS_PER_KEY
-    """How often a key may find its slot in a hash table taken, on average; see ``collisions.py``."""
+    """How often a key may find its bucket in a hash table taken, on average; see ``collisions.py``."""
     unset_key: str = UNSET_KEY
     """The key under which a pydantic model lists its fields that were never set."""
     zones_end: bytes = ZONES.end

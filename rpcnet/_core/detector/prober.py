@@ -57,7 +57,7 @@ HELPER_PINGS = 3
 ASKING_AFTER = 0.1
 """The part of a period after which helpers are asked."""
 
-_SLOTS = (0, 1, 3, 7, 15, 31)  # The times of the pings, in *steps*; a step is the ``r`` of the file's header.
+_PING_STEPS = (0, 1, 3, 7, 15, 31)  # The times of the pings, in *steps*; a step is the ``r`` of the file's header.
 _SHORTEST_STEP = 0.01  # This and the next are parts of a period.
 _EARLIEST_END = 0.4
 _FIRST_ASKING = 2  # The index of the earliest ping that may be sent with requests to helpers.
@@ -66,7 +66,7 @@ _FIRST_ASKING = 2  # The index of the earliest ping that may be sent with reques
 def schedule(q90: float, period: float) -> tuple[tuple[float, ...], float]:
     """Return the offsets of a cycle's pings and its length, in seconds; nine in ten answers arrive within ``q90``."""
     step = min(max(q90, _SHORTEST_STEP * period), period / 8)
-    offsets = tuple([step * slot for slot in _SLOTS if step * slot <= period / 2])
+    offsets = tuple([step * count for count in _PING_STEPS if step * count <= period / 2])
     overdue = step * (2 ** len(offsets) - 1)  # When the next ping would be due.
     return offsets, min(max(overdue, _EARLIEST_END * period), period)
 
