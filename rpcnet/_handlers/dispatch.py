@@ -26,12 +26,12 @@ waiting for the port, and the leader waits for it instead, as both tasks do in t
 The rules of this file:
 
 * The leader takes calls from the queue and runs each handler inside its own task. A handler that never suspends needs
-  no task, no cancel scope and no scheduler turn of its own. When the queue is empty, the leader flushes the answers
-  and, if it has the reading role, reads the port itself.
+  no task, no cancel scope and no scheduler iteration of its own. When the queue is empty, the leader flushes the
+  answers and, if it has the reading role, reads the port itself.
 * When a handler suspends for the first time, it keeps its task, and another task becomes the leader. Whatever the
   handler yields is forwarded to Trio, so scopes, nurseries, context variables and exceptions work as in its own task.
 * If more calls of that method wait, they will probably suspend too, so a task is woken for each. These tasks lead one
-  after another in the same turn of the scheduler, for at most ``SLICE_SECONDS``.
+  after another in the same iteration of the scheduler, for at most ``SLICE_SECONDS``.
 * The leader starts calls in *slices* of at most ``SLICE_SECONDS``. If calls remain, it *is behind*, and pauses after
   each slice. So answers are sent, other nodes' probes are answered, and the *shedder* refuses calls that would be late.
 * Calls for free threads or worker processes need no task: they are *offloaded*. If Trio runs inside rpcnet's own
@@ -108,8 +108,8 @@ async def _raise(error: BaseException) -> None:
 class Dispatcher:
     """Takes calls from the port's queue and starts them.
 
-    A woken task only runs in the next turn of the scheduler. Until then, the lead is *offered*: it is reserved for the
-    woken tasks, and nobody else can take it. So the lead has three states::
+    A woken task only runs in the next iteration of the scheduler. Until then, the lead is *offered*: it is reserved for
+    the woken tasks, and nobody else can take it. So the lead has three states::
 
                    lead.is_taken    _offers_lead
         free       False            False           `lead.take()` makes its caller the leader immediately
@@ -120,7 +120,7 @@ class Dispatcher:
     its handler suspends, the lead is offered again, and the next woken task accepts. A task that finds no offer parks.
 
     ``_woken`` counts the woken tasks that have not run yet. Tasks that were woken together share one slice, which lasts
-    until ``_slice_ends``. After that, they decline the offer and park, so that the scheduler gets a turn. Only the last
+    until ``_slice_ends``. After that, they decline the offer and park, so that the scheduler can run. Only the last
     of them still accepts, because the lead would otherwise stay reserved for nobody.
 
     Args:
@@ -132,7 +132,7 @@ class Dispatcher:
         gate: is asked first about each call.
         rng: for call ids.
         watch: detects handlers that block the event loop.
-        max_woken: how many tasks may start a handler in one turn of the scheduler.
+        max_woken: how many tasks may start a handler in one iteration of the scheduler.
     """
 
     def __init__(
@@ -440,7 +440,7 @@ class Dispatcher:
         task = self._tasks[current_task()] = _HandlerTask(self, first)
         del first  # otherwise its request and its connection stay in memory as long as the task
         try:
-            while await task.turn():
+            while await task.serve_in_scope():
                 pass
         finally:
             self._n_tasks -= 1
@@ -472,8 +472,8 @@ class _HandlerTask:
         leading    True     None        `_lead`    driving if a handler suspends, and otherwise resting
         driving    False    the call    `_drive`   resting, once the call has ended
 
-    A cancelled call also ends the task's cancel scope. :meth:`turn` then answers that call and returns, and the
-    dispatcher calls ``turn`` again. So ``turn`` spans the life of one scope, and not a turn of the scheduler.
+    A cancelled call also ends the task's cancel scope. :meth:`serve_in_scope` then answers that call and returns, and
+    the dispatcher calls that method again.
 
     Args:
         dispatcher: its dispatcher.
@@ -489,9 +489,9 @@ class _HandlerTask:
         self._running: RunningCall | None = None
         """The suspended call that occupies this task. ``_drive`` sets it, and ``_let_go`` clears it."""
         self._scope = trio.CancelScope()
-        """Cancels the running call. A cancelled scope cannot be used again, so each ``turn`` has a new one."""
+        """Cancels the running call. A cancelled scope cannot be used again, so ``serve_in_scope`` makes a new one."""
 
-    async def turn(self) -> bool:
+    async def serve_in_scope(self) -> bool:
         """Serve calls inside one cancel scope, until that is cancelled. Return False if this task is not needed."""
         self._scope = trio.CancelScope()
         try:

@@ -1,15 +1,15 @@
 """A small loop of callbacks around Trio, for the runs that rpcnet starts itself.
 
-In Trio, only a task can wait for a socket or a thread, and each wake-up takes one or two *turns* (iterations) of the
+In Trio, only a task can wait for a socket or a thread, and each wake-up takes one or two *iterations* of the
 scheduler. A *plain* handler is a ``def`` that runs in a thread. A call of such a handler wakes the node twice: when the
 request arrives, and when the thread has the result. Each call that the handler itself makes wakes the node twice more.
-These turns cost more than the rest of the call. So this loop does all the waiting, and Trio runs in guest mode, only
-when a task has work. One iteration of the loop takes these steps::
+These iterations cost more than the rest of the call. So this loop does all the waiting, and Trio runs in guest mode,
+only when a task has work. One iteration of the loop takes these steps::
 
     wait for a descriptor, a timer, or Trio's next deadline
     run the callbacks of readable descriptors    the port is read; threads deliver results and start calls
     run the timers that are due                  QUIC acknowledges and retransmits
-    run one turn of Trio, if it has work         async handlers, and the tasks of the node
+    run one iteration of Trio, if it has work    async handlers, and the tasks of the node
     run the callbacks of `call_soon`             plain handlers start; all output goes out together
 
 The rules of this file:
@@ -95,7 +95,7 @@ class CallbackLoop:
     """The event loop around one run of Trio. It has the methods of an asyncio loop that ``HostLoop`` lists."""
 
     _epoll: Any
-    _guest: SteppedGuest  # Runs Trio's scheduler one turn at a time, through private names of Trio.
+    _guest: SteppedGuest  # Runs Trio's scheduler one iteration at a time, through private names of Trio.
     _token: trio.lowlevel.TrioToken
     _from_threads: ThreadCalls
 
@@ -109,8 +109,8 @@ class CallbackLoop:
         """When each timer is due, and its number. An entry whose number is not in ``_timers`` has been cancelled."""
         self._timer_numbers = itertools.count()
         self._ready: deque[_Callback] = deque()
-        self._turn_at = -math.inf
-        """When Trio needs its next turn, unless it gets an event before."""
+        self._iteration_at = -math.inf
+        """When Trio needs its next iteration, unless it gets an event before."""
         self._outcomes: list[Outcome[Any]] = []
         """Empty while the run lasts. At its end, Trio appends one item: the result or the error of the main task."""
         self._wakeup: EventWakeup | None = EventWakeup()
@@ -195,9 +195,10 @@ class CallbackLoop:
             self._outcomes.pop().unwrap()  # This raises if even the empty run has failed.
             return False
         self._token = trio.lowlevel.current_trio_token()
-        # If code outside a turn gives Trio work, as by waking a task, Trio calls `_request_turn`. `on_close` is for a
-        # loop that outlives the run, and must stop watching Trio's descriptor. This loop never waits after the run.
-        self._guest.report_to(self._request_turn, on_close=lambda: None)
+        # If code outside an iteration gives Trio work, as by waking a task, Trio calls `_request_iteration`. `on_close`
+        # is for a loop that outlives the run, and must stop watching Trio's descriptor. This loop never waits after the
+        # run.
+        self._guest.report_to(self._request_iteration, on_close=lambda: None)
         # Trio has a pair of sockets to interrupt its own wait, but here it never waits. Closing the pair saves two
         # descriptors per run. That adds up if many threads each have a blocking client, which has a run of its own.
         self._guest.close_wakeup_sockets()
@@ -212,8 +213,8 @@ class CallbackLoop:
     @enable_ki_protection
     def run(self) -> object:
         """Run the function of :meth:`start`, and return its result."""
-        # A signal handler may raise between two turns, which leaves the run unfinished. Closing the guest abandons such
-        # a run, so that the program's exit handlers do not find their thread still inside Trio.
+        # A signal handler may raise between two iterations, which leaves the run unfinished. Closing the guest abandons
+        # such a run, so that the program's exit handlers do not find their thread still inside Trio.
         with closing(self._guest), self._guest.as_current_library():
             while not self._outcomes:
                 self._iterate()
@@ -250,11 +251,11 @@ class CallbackLoop:
         """Wait, and take the steps that the top of this file lists."""
         ready = self._ready
         heap = self._timer_heap
-        # Sleep no longer than until the next timer that is not cancelled, or until Trio's next turn.
+        # Sleep no longer than until the next timer that is not cancelled, or until Trio's next iteration.
         while heap and heap[0][1] not in self._timers:
             heapq.heappop(heap)
         timer_at = heap[0][0] if heap else math.inf
-        seconds = min(timer_at, self._turn_at) - perf_counter()
+        seconds = min(timer_at, self._iteration_at) - perf_counter()
         if ready or seconds < 0:
             seconds = 0
 
@@ -268,15 +269,16 @@ class CallbackLoop:
             elif descriptor in self._readers:  # an earlier callback may have removed it
                 self._call(self._readers[descriptor])
 
-        # Run the timers, one turn of Trio, and the callbacks of `call_soon`.
+        # Run the timers, one iteration of Trio, and the callbacks of `call_soon`.
         now = perf_counter()
         if timer_at <= now:
             self._run_timers(now)
-        if trio_has_events or self._turn_at <= now:
-            seconds_to_next_turn = self._guest.turn(has_events=trio_has_events)
-            if seconds_to_next_turn is None:  # That was Trio's last turn. It has filled `_outcomes`, so `run` returns.
+        if trio_has_events or self._iteration_at <= now:
+            seconds_to_next_iteration = self._guest.iterate(has_events=trio_has_events)
+            if seconds_to_next_iteration is None:
+                # That was Trio's last iteration. It has filled `_outcomes`, so `run` returns.
                 return
-            self._turn_at = perf_counter() + seconds_to_next_turn
+            self._iteration_at = perf_counter() + seconds_to_next_iteration
         if ready:
             for _ in range(len(ready)):  # Callbacks that are added meanwhile wait for the next iteration.
                 self._call(ready.popleft())
@@ -302,5 +304,5 @@ class CallbackLoop:
             if number in self._timers:  # an earlier one may have cancelled it
                 self._call(self._timers.pop(number))
 
-    def _request_turn(self) -> None:
-        self._turn_at = -math.inf
+    def _request_iteration(self) -> None:
+        self._iteration_at = -math.inf

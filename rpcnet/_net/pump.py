@@ -5,8 +5,8 @@ pump drives them. It has three jobs: the *reader* takes datagrams from the socke
 *flusher* sends what has been written; and the *timer* lets QUIC retransmit and time out. The output comes from
 *sessions*, the objects that make or answer the calls on one connection.
 
-A *turn* is one iteration of Trio's scheduler. A turn or a system call costs more than a short call does, so a server
-handles a whole burst of calls in one task and one turn::
+An *iteration* is one pass of Trio's scheduler. An iteration or a system call costs more than a short call does, so a
+server handles a whole burst of calls in one task and one iteration::
 
     await pump.wait_and_read()  # reads a burst, and queues its calls; the pump is now *busy*
     ...  # handlers run, and their sessions collect the answers (`add_writer`)
@@ -28,7 +28,7 @@ The rules for writing:
     the pump is not busy                  the flusher, which the first write wakes
     busy, and a session has written       `finish` itself
     busy, and only QUIC has output        the flusher, which `finish` wakes
-    busy, and `expect_writers` is called  the flusher, which `finish` wakes and tells to wait one more turn
+    busy, and `expect_writers` is called  the flusher, which `finish` wakes and tells to wait one more iteration
 
 Other rules:
 
@@ -205,7 +205,7 @@ class PortPump(Corkable):
         self._expects_writers = False
         """Set by :meth:`expect_writers`. The next :meth:`finish` clears it, and sets ``_flusher_must_wait``."""
         self._flusher_must_wait = False
-        """Whether the flusher is to wait one more turn before its next flush. The flusher clears it."""
+        """Whether the flusher is to wait one more iteration before its next flush. The flusher clears it."""
         self._timer: DeadlineTimer | HostedPort = DeadlineTimer(quic.next_timer, self._on_timer)
         self._hosted: HostedPort | None = None
         self._serving = trio.CancelScope()  # Surrounds the tasks that serve the current socket; `rebind` cancels it.
@@ -400,7 +400,7 @@ class PortPump(Corkable):
             count += 1
             data, source = datagram
             if is_crowded and not admits(source, data):
-                # A dropped datagram does not use up the burst, so that a flood of them does not cost many turns.
+                # A dropped datagram does not use up the burst, so that a flood of them does not cost many iterations.
                 limit = min(limit + 1, highest_limit)
                 continue
             first = data[0] if data else 0
@@ -489,8 +489,8 @@ class PortPump(Corkable):
     def expect_writers(self) -> None:
         """Make the next :meth:`finish` postpone its flush, because tasks that were just woken are about to write.
 
-        ``finish`` then leaves the flush to the flusher, which waits one more turn. So the new calls share packets with
-        the output that already waits.
+        ``finish`` then leaves the flush to the flusher, which waits one more iteration. So the new calls share packets
+        with the output that already waits.
         """
         self._expects_writers = True
 
@@ -576,7 +576,7 @@ class PortPump(Corkable):
             if not self.has_output:
                 self._parked_flusher = current_task()
                 await wait_task_rescheduled(self._abort_flusher)
-            if self._flusher_must_wait:  # Give the tasks that were just woken one turn to write; see `finish`.
+            if self._flusher_must_wait:  # Give the tasks that were just woken one iteration to write; see `finish`.
                 self._flusher_must_wait = False
                 if self.has_output:  # otherwise, a writer has flushed already
                     await trio.lowlevel.checkpoint()

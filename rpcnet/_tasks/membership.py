@@ -139,8 +139,8 @@ _STREAM_TIMEOUT = 10.0
 """Seconds after which a background task is cancelled."""
 _LOG_INTERVAL = 10.0
 """Seconds between two warnings about malformed messages."""
-_MAX_ITEMS_PER_TURN = 64
-"""How many further items are taken from the port's queue before other tasks get a turn."""
+_MAX_ITEMS_PER_BURST = 64
+"""How many further items are taken from the port's queue before other tasks may run."""
 _CACHE_FOR = 30.0
 """Seconds between two clearings of the caches of encoded and decoded records. A running sync postpones the clearing."""
 _END_DELAY = 0.1
@@ -262,7 +262,7 @@ class MembershipTask:
         """Process the input that the port has queued, many items in each iteration of the scheduler."""
         while True:
             self._receive_measured(await self._port.receive())
-            for _ in range(_MAX_ITEMS_PER_TURN):
+            for _ in range(_MAX_ITEMS_PER_BURST):
                 item = self._port.receive_nowait()
                 if item is None:
                     break

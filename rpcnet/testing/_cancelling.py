@@ -25,7 +25,7 @@ import trio
 from ._conformance.common import require, shown
 from ._killing import open_shields
 
-_TURNS = 10
+_ITERATIONS = 10
 """How many iterations of the scheduler the function gets to reach its next wait."""
 _MAX_DELIVERED = 20
 """How often ``Cancelled`` may be delivered. A correct function gets it again at each wait of its cleanup."""
@@ -88,7 +88,7 @@ async def call_and_cancel(function: Callable[[], Awaitable[object]], *, within: 
     async with trio.open_nursery() as nursery:
         scope, task = await nursery.start(call)
         # Let the function reach a wait, cancel it, and give it `within` seconds to end.
-        for _ in range(_TURNS):
+        for _ in range(_ITERATIONS):
             await trio.lowlevel.checkpoint()
         scope.cancel(reason="a conformance check cancels it")
         with trio.move_on_after(within):
@@ -155,7 +155,7 @@ async def _end_by_force(task: trio.lowlevel.Task, ended: trio.Event) -> None:
     """Remove the shields of a cancelled task repeatedly, until the task has ended."""
     for _ in range(_MAX_OPENED):
         open_shields(task)
-        for _ in range(_TURNS):
+        for _ in range(_ITERATIONS):
             await trio.lowlevel.checkpoint()
         if ended.is_set():
             return

@@ -1,24 +1,25 @@
 """Ends a simulation that hangs, with an error that says where. ``_run.py`` uses one ``Watchdog`` for each run.
 
-The *scenario* is the async function of the test. A *turn* is one iteration of Trio's scheduler. Virtual time only
+The *scenario* is the async function of the test. An *iteration* is one pass of Trio's scheduler. Virtual time only
 advances when all tasks wait. A scenario can hang in three ways:
 
 1. **It waits forever.** Virtual time then jumps to the limit of the run, and ``_run.py`` cancels the scenario. The
    watchdog only records where the scenario was waiting, for the error message.
-2. **Its tasks never all wait,** so virtual time stands still. The watchdog counts the turns at each virtual instant.
-   Above a limit, it counts the steps of each task for a while. Then it cancels the scenario, with an error that names
-   the busiest tasks and their positions.
-3. **Its code does not return to Trio.** A thread checks periodically whether the scheduler has made a turn. If there
-   was none, the thread writes the stack to stderr and sends SIGINT to the main thread. Trio raises KeyboardInterrupt in
-   the stuck code, and ``_run.py`` converts that into the error. This repeats while the code stays stuck. If the
-   scenario runs in another thread than the main thread, only the stack is written.
+2. **Its tasks never all wait,** so virtual time stands still. The watchdog counts the iterations at each virtual
+   instant. Above a limit, it counts the steps of each task for a while. Then it cancels the scenario, with an error
+   that names the busiest tasks and their positions.
+3. **Its code does not return to Trio.** A thread checks periodically whether the scheduler has made an iteration. If
+   there was none, the thread writes the stack to stderr and sends SIGINT to the main thread. Trio raises
+   KeyboardInterrupt in the stuck code, and ``_run.py`` converts that into the error. This repeats while the code stays
+   stuck. If the scenario runs in another thread than the main thread, only the stack is written.
 
 The rules of this file:
 
 * If a cancelled scenario does not end for a while, its shields are *opened*: ``shield`` is set to False on its cancel
   scopes. If that does not end the scenario either, the run is *abandoned*: the clock raises an error, which ends Trio's
   own loop.
-* The thread acts only after several checks in a row have found no turn, so that a suspended machine does not count.
+* The thread acts only after several checks in a row have found no iteration, so that a suspended machine does not
+  count.
 * A scenario under a debugger is not interrupted.
 * Nothing here changes the order in which tasks run.
 """
@@ -43,16 +44,16 @@ from rpcnet._simulator.net.memory_threads import SimulatedThreads
 from ._killing import open_shields
 
 MAX_TURNS = 100_000
-"""Limit on turns of the scheduler at one virtual instant."""
+"""Limit on iterations of the scheduler at one virtual instant."""
 STUCK_AFTER = 60.0
-"""Limit on real seconds without a turn of the scheduler."""
+"""Limit on real seconds without an iteration of the scheduler."""
 
 _INSTANT = 1e-3
 """Virtual seconds that count as one instant, so that tiny sleeps do not evade the check."""
-_SAMPLED_TURNS = 1000
-"""The turns during which the steps of each task are counted, to find the busiest tasks."""
-_MORE_TURNS = 5_000
-"""The turns that a cancelled scenario gets to end. It gets as many again after its shields are removed."""
+_SAMPLED_ITERATIONS = 1000
+"""The iterations during which the steps of each task are counted, to find the busiest tasks."""
+_MORE_ITERATIONS = 5_000
+"""The iterations that a cancelled scenario gets to end. It gets as many again after its shields are removed."""
 _MORE_TIME = 100.0
 """The virtual seconds that a cancelled scenario gets to end. It gets as many again after its shields are removed."""
 _CHECKS = 4
@@ -73,8 +74,8 @@ class Watchdog(trio.abc.Instrument):
 
     Args:
         clock: the clock of the run.
-        max_turns: the maximum of turns of the scheduler at one virtual instant.
-        stuck_after: real seconds that one turn may take; None for no limit.
+        max_turns: the maximum of iterations of the scheduler at one virtual instant.
+        stuck_after: real seconds that one iteration may take; None for no limit.
     """
 
     def __init__(
@@ -96,14 +97,14 @@ class Watchdog(trio.abc.Instrument):
         """The virtual time of the next call of ``_on_time_limit``. At first, this is the deadline of the scenario."""
         self._clock = clock
         self._max_turns = max_turns
-        self._turns = 0
-        """The number of turns so far."""
+        self._iterations = 0
+        """The number of iterations so far."""
         self._instant = 0.0
         """The virtual time at which the clock was last seen to advance."""
-        self._turns_before_instant = 0
-        """The value of ``_turns`` at that time."""
+        self._iterations_before_instant = 0
+        """The value of ``_iterations`` at that time."""
         self._step_counter: _StepCounter | None = None
-        """Counts the steps of each task; None unless there were too many turns at the current instant."""
+        """Counts the steps of each task; None unless there were too many iterations at the current instant."""
         self._are_shields_open = False
         """Whether the shields were opened. If the scenario still does not end, the next stage abandons the run."""
         self._is_abandoned = False
@@ -126,45 +127,45 @@ class Watchdog(trio.abc.Instrument):
     # --- a scenario that waits forever, or keeps time from advancing
 
     def before_io_wait(self, timeout: float) -> None:
-        """Count a turn of the scheduler, and check the limits. Trio calls this once in each turn."""
-        self._turns += 1
+        """Count an iteration of the scheduler, and check the limits. Trio calls this once in each iteration."""
+        self._iterations += 1
         if self._is_abandoned:
             return
         now = self._clock.current_time()
-        turns_at_instant = self._turns - self._turns_before_instant
+        iterations_at_instant = self._iterations - self._iterations_before_instant
         if now >= self._limit:
             self._on_time_limit(now)
         elif now - self._instant > _INSTANT:
             # Time has advanced, so the count starts again.
             self._instant = now
-            self._turns_before_instant = self._turns
+            self._iterations_before_instant = self._iterations
             if self._step_counter is not None:
                 self._step_counter.end()
                 self._step_counter = None
-        elif turns_at_instant > self._max_turns:
-            self._on_too_many_turns(turns_at_instant)
+        elif iterations_at_instant > self._max_turns:
+            self._on_too_many_iterations(iterations_at_instant)
 
-    def _on_too_many_turns(self, turns_at_instant: int) -> None:
+    def _on_too_many_iterations(self, iterations_at_instant: int) -> None:
         """Escalate while time stands still: count steps, cancel the scenario, open its shields, abandon the run."""
         if self._step_counter is None:
             self._step_counter = _StepCounter()
-        # This is called in every turn above the limit, so each stage is reached exactly once.
-        excess = turns_at_instant - self._max_turns
-        if excess == _SAMPLED_TURNS:
-            turns = f"{turns_at_instant} turns of the scheduler at {self._instant:g} virtual seconds"
-            self.error = ScenarioStuck(f"{turns}: time does not pass{self._describe_busy_tasks(self._step_counter)}")
+        # This is called in every iteration above the limit, so each stage is reached exactly once.
+        excess = iterations_at_instant - self._max_turns
+        if excess == _SAMPLED_ITERATIONS:
+            summary = f"{iterations_at_instant} turns of the scheduler at {self._instant:g} virtual seconds"
+            self.error = ScenarioStuck(f"{summary}: time does not pass{self._describe_busy_tasks(self._step_counter)}")
             if self._scope is not None:
                 self._scope.cancel(reason="virtual time does not pass")
-        elif excess == _SAMPLED_TURNS + _MORE_TURNS:
+        elif excess == _SAMPLED_ITERATIONS + _MORE_ITERATIONS:
             self._open_shields()
-        elif excess == _SAMPLED_TURNS + 2 * _MORE_TURNS:
+        elif excess == _SAMPLED_ITERATIONS + 2 * _MORE_ITERATIONS:
             self._abandon_run()
 
     def _describe_busy_tasks(self, counter: _StepCounter) -> str:
         """Return the end of the error message: the tasks that have run, or where the scenario waits if none has."""
         if not counter.steps:
             return f", since nothing is due; the scenario is waiting here:{self._describe_waits()}"
-        return "\n".join([f". The busiest tasks of the last {_SAMPLED_TURNS} turns:", *counter.describe_busiest()])
+        return "\n".join([f". The busiest tasks of the last {_SAMPLED_ITERATIONS} turns:", *counter.describe_busiest()])
 
     def _describe_waits(self) -> str:
         """Return where the scenario and the tasks in its own nurseries are waiting."""
@@ -203,7 +204,7 @@ class Watchdog(trio.abc.Instrument):
             open_shields(self._task)
 
     def _abandon_run(self) -> None:
-        """Make the clock raise an error. That ends Trio's loop, which reads the clock in each turn."""
+        """Make the clock raise an error. That ends Trio's loop, which reads the clock in each iteration."""
         self._is_abandoned = True
         vars(self._clock)["current_time"] = self._raise  # This hides the method, on this one clock object.
 
@@ -228,17 +229,17 @@ class Watchdog(trio.abc.Instrument):
             self._thread.join()
 
     def _watch(self, seconds: float) -> None:
-        """Interrupt the scenario whenever the scheduler makes no turn for this many seconds. This runs in a thread."""
-        turns_seen = -1
-        checks_without_turn = 0
+        """Interrupt the scenario whenever one iteration takes more than this many seconds. This runs in a thread."""
+        iterations_seen = -1
+        checks_without_iteration = 0
         while not self._done.wait(seconds / _CHECKS):
-            if self._turns != turns_seen or _is_debugged(self._frame()):
-                turns_seen = self._turns
-                checks_without_turn = 0
+            if self._iterations != iterations_seen or _is_debugged(self._frame()):
+                iterations_seen = self._iterations
+                checks_without_iteration = 0
                 continue
-            checks_without_turn += 1
-            if checks_without_turn == _CHECKS:
-                checks_without_turn = 0
+            checks_without_iteration += 1
+            if checks_without_iteration == _CHECKS:
+                checks_without_iteration = 0
                 self._interrupt(self._frame(), seconds)
 
     def _frame(self) -> FrameType | None:

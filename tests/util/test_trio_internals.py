@@ -229,12 +229,12 @@ def test_a_host_runs_the_turns_of_a_guest():
     trio.lowlevel.start_guest_run(event.wait, run_sync_soon_threadsafe=ticks.append, done_callback=reports.append)
     guest = internals.SteppedGuest(ticks.pop())
     guest.report_to(lambda: reports.append("work"), lambda: reports.append("close"))
-    while guest.turn() == 0:
+    while guest.iterate() == 0:
         pass
     trio.lowlevel.current_trio_token().run_sync_soon(int)
     readable, _, _ = select.select([guest.descriptor], [], [], 0)
     event.set()
-    while guest.turn() is not None:
+    while guest.iterate() is not None:
         pass
     assert (readable, ticks, reports) == ([guest.descriptor], [], ["work", "close", capture(lambda: None)])
 

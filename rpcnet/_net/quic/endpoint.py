@@ -1,7 +1,7 @@
 """All QUIC connections of one UDP port: opens and accepts them, verifies their peers, and moves their packets.
 
 A :class:`QuicEndpoint` has no task, and never waits. The *pump*, which reads the port (``pump.py``), drives it in
-*turns* of three steps::
+*cycles* of three steps::
 
     receive(datagram)   for each datagram: the engine decrypts it and queues events; the link is now *touched*
     settle()            passes the events of the touched links to their handlers, which may write; a link with
@@ -249,14 +249,14 @@ class QuicEndpoint(ABC):
         """Return a new connection to an address, which presents the ticket and sends early data if it may."""
 
     def read_open(self, now: float) -> bool:
-        """Begin a turn: process waiting datagrams of open connections, if the engine can read the port itself.
+        """Begin a cycle: process waiting datagrams of open connections, if the engine can read the port itself.
 
         Returns whether there may be more to read, with :meth:`reader`. The default is for an engine that cannot.
         """
         return True
 
     def reader(self, now: float) -> Callable[[], tuple[bytes, Address] | None]:
-        """Return a function that reads the port for the rest of the turn, like :meth:`DatagramPort.receive`."""
+        """Return a function that reads the port for the rest of the cycle, like :meth:`DatagramPort.receive`."""
         return self._port.receive
 
     @abstractmethod

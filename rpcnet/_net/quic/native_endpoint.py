@@ -1,6 +1,6 @@
 """The QUIC endpoint on the native engine: the Rust module ``_native``, with quinn-proto and rustls (``engine/``).
 
-``endpoint.py`` has what this endpoint shares with the one on aioquic. It is driven in *turns*: read datagrams, pass
+``endpoint.py`` has what this endpoint shares with the one on aioquic. It is driven in *cycles*: read datagrams, pass
 their events on (*settle*), and flush. A *link* is the Python object for one connection, and its *handler* gets its
 events. The engine knows each connection by a number.
 
@@ -19,7 +19,7 @@ The rules of this file:
 * The engine finds the connection of each datagram, and splits and joins streams. Python decides about new connections,
   verifies the peer, and passes events on.
 * On Linux, a real port *lends* its socket to the engine, which then reads and writes the socket itself. One call of the
-  engine reads for a whole turn, and one call sends all output of a connection. Python sees only the datagrams that
+  engine reads for a whole cycle, and one call sends all output of a connection. Python sees only the datagrams that
   belong to no open connection, or that come from a new address of a connection's peer.
 * A connection that has ended is released in the engine immediately. Python then keeps its connection ids, in order to
   repeat its close packet to a peer that still sends.
@@ -70,7 +70,7 @@ _INTERNAL_ERROR = 0x01
 _ROUTE_SECONDS = 1.0  # How long `_max_probe_bytes` caches the result for a host.
 _MAX_ROUTES = 1024
 _MAX_DIRECT = 256
-"""After this many datagrams of open connections, a turn ends, so that their events are handled."""
+"""After this many datagrams of open connections, a cycle ends, so that their events are handled."""
 _NO_CONNECTION = (1 << 64) - 1
 """A number that no connection of the engine has, for a link whose connection could not be created."""
 
@@ -190,7 +190,7 @@ class NativeEndpoint(QuicEndpoint):
             self._port.lend_socket(self._native)
             self._lender = self._port
         self._left = 0
-        """How many more datagrams the engine may read in this turn; 0 once the socket is empty."""
+        """How many more datagrams the engine may read in this cycle; 0 once the socket is empty."""
 
     # --- new connections
 
@@ -247,9 +247,9 @@ class NativeEndpoint(QuicEndpoint):
 
     # --- input
 
-    # If the engine has the socket (`_lender` is set), the pump reads the datagrams of a turn in these steps:
+    # If the engine has the socket (`_lender` is set), the pump reads the datagrams of a cycle in these steps:
     #
-    # 1. `read_open` sets the turn's budget, `_left`, and calls `_read_socket` once.
+    # 1. `read_open` sets the cycle's budget, `_left`, and calls `_read_socket` once.
     # 2. In `_read_socket`, the engine processes the datagrams of open connections, which count against `_left`. It
     #    leaves all other datagrams to Python, in the queue `held`. If the socket is empty, `_left` becomes 0.
     # 3. The pump takes the held datagrams from the function that `reader` returns, and passes those of QUIC to
@@ -269,7 +269,7 @@ class NativeEndpoint(QuicEndpoint):
         return super().reader(now) if self._lender is None else partial(self._next_datagram, self._lender, now)
 
     def _next_datagram(self, port: SocketPort, now: float) -> tuple[bytes, Address] | None:
-        """Return the next datagram that the engine leaves to Python; None when the turn is over.
+        """Return the next datagram that the engine leaves to Python; None when the cycle is over.
 
         Each ``_read_socket`` adds such datagrams to ``held``, or lowers ``_left``, which ends the loop.
         """
@@ -408,7 +408,7 @@ class NativeEndpoint(QuicEndpoint):
         2. ``connection.ended`` records how the connection has ended.
         3. ``_finish`` removes the link, tells its handler, and sets ``link.closed``.
         """
-        connection: Any = link.engine  # without a cast, which would be a call for every turn
+        connection: Any = link.engine  # without a cast, which would be a call for every cycle
         was_verified = link.proof is not None  # The events below may complete the handshake.
 
         # Take the events from the engine, and deliver them.
@@ -521,8 +521,8 @@ class NativeEndpoint(QuicEndpoint):
         if port is None:
             return super()._send_paced(engine, now)
         sent = 0
-        # Each burst uses the time of the turn, with which the pacer allows full bursts. With the current time, it would
-        # allow single datagrams as time passes.
+        # Each burst uses the time of the cycle, with which the pacer allows full bursts. With the current time, it
+        # would allow single datagrams as time passes.
         while (burst := connection.next_burst(now)) is not None:
             data = burst.data
             size = burst.segment_bytes

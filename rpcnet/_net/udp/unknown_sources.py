@@ -2,7 +2,7 @@
 
 Anyone can flood a UDP port. If the port's reader, the *pump* (``pump.py``), processed every datagram, the kernel would
 drop the datagrams of real peers along with the rest. Dropping a datagram unread is much cheaper than processing it, so
-the pump asks :class:`UnknownSourceLimiter` which datagrams to process. A *turn* is one burst of reading.
+the pump asks :class:`UnknownSourceLimiter` which datagrams to process. A *cycle* is one burst of reading.
 
 The rules of this file:
 
@@ -16,7 +16,7 @@ The rules of this file:
   everything else. Together they use at most a fifth of a CPU core.
 * Datagrams beyond the budgets are dropped unread. A legitimate sender tries again, as after any loss.
 * No host gets more than a quarter of a budget, so that a flood from one host does not block the others.
-* Unused budget accumulates for at most a twentieth of a second, so that turns stay short.
+* Unused budget accumulates for at most a twentieth of a second, so that cycles stay short.
 * A source address can be forged. Datagrams with the forged address of a known source are processed as usual.
 """
 
@@ -105,7 +105,7 @@ class UnknownSourceLimiter:
             self._known[address] = None
 
     def begin(self, now: float) -> None:
-        """Refill the budgets at the start of a turn."""
+        """Refill the budgets at the start of a cycle."""
         for budget in (self._first, self._other):
             budget.grow(max(0.0, now - self._at))
         self._at = now

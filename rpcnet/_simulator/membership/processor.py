@@ -5,11 +5,11 @@ Normally a simulated node handles each datagram and timer in no time. During ``W
 
 The rules of this file:
 
-* The event loop of a node runs in *turns*. A turn handles all timers that are due, and a limited number of datagrams.
-  It lasts as long as the CPU time of this work, divided by the node's share of the processor.
-* That duration varies randomly from turn to turn, as it does beside other programs.
-* Datagrams wait in the node's *inbox*, which stands for its socket, until a turn reads them. If the inbox is full,
-  further datagrams are lost.
+* The event loop of a node runs in *iterations*. An iteration handles all timers that are due, and a limited number of
+  datagrams. It lasts as long as the CPU time of this work, divided by the node's share of the processor.
+* That duration varies randomly from iteration to iteration, as it does beside other programs.
+* Datagrams wait in the node's *inbox*, which stands for its socket, until an iteration reads them. If the inbox is
+  full, further datagrams are lost.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Generic, Protocol, TypeVar
 
-# The CPU time, in seconds, of an empty turn, of one datagram, and of one request or response on a stream.
-_TURN = 0.001
+# The CPU time, in seconds, of an empty iteration, of one datagram, and of one request or response on a stream.
+_ITERATION = 0.001
 _DATAGRAM = 0.0003
 _EXCHANGE = 0.005  # This includes a share of the handshake.
 
 _MOST_DATAGRAMS = 64
-"""The maximum number of items from the inbox in one turn."""
+"""The maximum number of items from the inbox in one iteration."""
 _BUFFER = 500
 """The capacity of an inbox, in datagrams. The socket of a real node asks for a larger buffer than the default."""
 
@@ -66,7 +66,7 @@ class Processor(Generic[P]):
         self._inboxes: dict[P, deque[tuple[float, Callable[[], None]]]] = {}
         """The work that waits for each node, as pairs of CPU time and action."""
         self._busy: dict[P, None] = {}
-        """The nodes that are in a turn."""
+        """The nodes that are in an iteration."""
 
     def receive(self, host: P, handle: Callable[[], None]) -> None:
         """Put a datagram into the socket of a node, if there is room."""
@@ -74,7 +74,7 @@ class Processor(Generic[P]):
             self._add(host, _DATAGRAM, handle)
 
     def add(self, host: P, action: Callable[[], None]) -> None:
-        """Let a node do something in one of its next turns. This is never lost, because streams retransmit."""
+        """Let a node do something in one of its next iterations. This is never lost, because streams retransmit."""
         self._add(host, _EXCHANGE, action)
 
     def _add(self, host: P, seconds: float, action: Callable[[], None]) -> None:
@@ -82,18 +82,18 @@ class Processor(Generic[P]):
         self.wake(host)
 
     def wake(self, host: P) -> None:
-        """Start a turn of a node, unless the node is already in a turn."""
+        """Start an iteration of a node, unless the node is already in an iteration."""
         if host in self._busy:
             return
         self._busy[host] = None
         waiting = list(islice(self._inboxes.get(host, ()), _MOST_DATAGRAMS))
-        needed = _TURN + sum(seconds for seconds, _ in waiting)
+        needed = _ITERATION + sum(seconds for seconds, _ in waiting)
         # The random factor is exponentially distributed, with a mean of 1.
         seconds = needed / self._shares[host.number] * self._rng.expovariate(1.0)
-        self._after(seconds, lambda: self._end_turn(host, len(waiting)))
+        self._after(seconds, lambda: self._end_iteration(host, len(waiting)))
 
-    def _end_turn(self, host: P, count: int) -> None:
-        """Do the work of a turn when its time is over: the overdue timers, and then ``count`` items from the inbox.
+    def _end_iteration(self, host: P, count: int) -> None:
+        """Do the work of an iteration when its time is over: the overdue timers, then ``count`` items from the inbox.
 
         This is the worst order, because a probe times out although its answer is already waiting.
         """

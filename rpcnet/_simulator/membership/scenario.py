@@ -49,7 +49,7 @@ __all__ = [
 
 MAX_NODES = 20_000
 MAX_SECONDS = 1_000_000.0
-_SHORTEST_TURN = 0.01
+_SHORTEST_CYCLE = 0.01
 """The minimum of ``hold + rest`` for a ``BusyLoop``, in seconds."""
 
 Profile = Literal["local", "lan", "wan"]
@@ -237,9 +237,9 @@ def check_fault(what: str, fault: Any, nodes: int) -> None:
             raise ConfigError(f"{where} = {value!r}: must be True or False")
     if hasattr(fault, "source") and fault.source == fault.destination:
         raise ConfigError(f"{what}.destination = {fault.destination}: must be another node than the source")
-    if isinstance(fault, BusyLoop) and fault.hold + fault.rest < _SHORTEST_TURN:
+    if isinstance(fault, BusyLoop) and fault.hold + fault.rest < _SHORTEST_CYCLE:
         pair = f"{fault.hold!r}, {fault.rest!r}"
-        raise ConfigError(f"{what}.hold, rest = {pair}: must be {_SHORTEST_TURN} together at least")
+        raise ConfigError(f"{what}.hold, rest = {pair}: must be {_SHORTEST_CYCLE} together at least")
 
 
 @attrs.frozen(kw_only=True)

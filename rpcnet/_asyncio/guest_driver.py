@@ -2,7 +2,7 @@
 
 In its normal guest mode, Trio waits for I/O in a thread. That thread has to be woken, and has to wake the loop in turn,
 whenever asyncio gives Trio work. Here, the loop watches Trio's epoll descriptor itself. When that is readable, or
-a timer is due, the loop runs one *turn*, which is one iteration of Trio's scheduler.
+a timer is due, the loop runs one *iteration* of Trio's scheduler.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ _RESOLUTION = 0.001
 """Seconds that loops can tell apart; uvloop does not wait at all for less."""
 
 
-class GuestTurns:
-    """Runs the turns of Trio, the *guest*, in the callbacks of an asyncio loop."""
+class GuestDriver:
+    """Runs the iterations of Trio, the *guest*, in the callbacks of an asyncio loop."""
 
     _guest: SteppedGuest
-    """Gives access to the internals of Trio's run: its epoll descriptor, and single turns."""
+    """Gives access to the internals of Trio's run: its epoll descriptor, and single iterations."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -31,12 +31,12 @@ class GuestTurns:
         self._at = math.inf
         """When the timer fires, in the time of the loop."""
         self._is_scheduled = False
-        """Whether a turn is waiting in the loop's queue of callbacks, or is running."""
+        """Whether an iteration is waiting in the loop's queue of callbacks, or is running."""
         self._is_declined = False
         """Whether taking over has proved impossible, so that Trio waits in its thread as usual."""
 
     def take_over(self, tick: Callable[[], object]) -> None:
-        """Accept the callback for Trio's first turn, and run all turns from then on.
+        """Accept the callback for Trio's first iteration, and run all iterations from then on.
 
         Trio calls this as its ``run_sync_soon_not_threadsafe``. If taking over is not possible, this only schedules
         ``tick``, as the normal guest mode expects.
@@ -53,18 +53,18 @@ class GuestTurns:
         self._loop.call_soon(tick)
 
     def _schedule(self) -> None:
-        """Let the loop run a turn soon, unless one is on its way."""
+        """Let the loop run an iteration soon, unless one is on its way."""
         if not self._is_scheduled and not self._loop.is_closed():
             self._is_scheduled = True
-            self._loop.call_soon(self._turn, context=self._context)
+            self._loop.call_soon(self._iterate, context=self._context)
 
-    def _turn(self) -> None:
-        """Run one turn, and arrange for the next.
+    def _iterate(self) -> None:
+        """Run one iteration, and arrange for the next.
 
-        ``_is_scheduled`` stays set during the turn, so that work which the turn causes schedules no second turn. The
-        result of ``guest.turn()`` already says whether such work is waiting.
+        ``_is_scheduled`` stays set during the iteration, so that work which the iteration causes schedules no second
+        iteration. The result of ``guest.iterate()`` already says whether such work is waiting.
         """
-        seconds = self._guest.turn()  # the time until Trio needs its next turn; None if the run has ended
+        seconds = self._guest.iterate()  # the time until Trio needs its next iteration; None if the run has ended
         if seconds is None:
             return
         self._is_scheduled = False
@@ -72,7 +72,7 @@ class GuestTurns:
             self._schedule()
             return
         at = self._loop.time() + max(seconds, _RESOLUTION)
-        # Only replace the timer with a clearly earlier one. A timer that fires too early just causes an idle turn.
+        # Only replace the timer with a clearly earlier one. A timer that fires too early just causes an idle iteration.
         if at < self._at - _RESOLUTION / 2:
             if self._timer is not None:
                 self._timer.cancel()
