@@ -40,7 +40,7 @@ def trio_steps() -> Generator[list[str]]:
 
     class Steps(trio.abc.Instrument):
         def before_task_step(self, task: trio.lowlevel.Task) -> None:
-            if "AsyncioTurns" not in task.name:
+            if "AsyncioStepQueue" not in task.name:
                 names.append(task.name)
 
     trio.lowlevel.add_instrument(steps := Steps())

@@ -13,7 +13,7 @@ parts that serve calls. It also drives the life of the node, and calls the metho
     leave             drain (reject new calls, and finish the running ones), and say goodbye to the cluster
 
 The base class also calls other methods that this file overrides: ``_on_table_complete``, ``_for_processes`` and
-``_is_ready_elsewhere`` for the process pools, ``_has_turn``, ``_is_writable`` and ``_announce`` for periodic methods,
+``_is_ready_elsewhere`` for the process pools, ``_is_chosen``, ``_is_writable`` and ``_announce`` for periodic methods,
 ``_hello`` for each connection, and ``_begin_draining`` in ``leave``.
 
 The tasks communicate through the *bus*. ``bus.post`` stores a value, ``bus.latest`` returns the last value of a class,
@@ -23,8 +23,8 @@ A node tells the cluster about itself through its *record*, which gossip spreads
 services, its *boot id* (a number that grows with each restart), and its tags. Besides the application's tags, there are
 internal tags, which :meth:`NodeAssembly._publish_tags` adds.
 
-A method with ``@periodic`` usually runs on only one node of the cluster. That node is said to have the *turn*. During a
-partition, a node is *writable* if it is on the side that may continue. Only a writable node runs periodic methods.
+A method with ``@periodic`` usually runs on only one node of the cluster. That node is called the *chosen* node. During
+a partition, a node is *writable* if it is on the side that may continue. Only a writable node runs periodic methods.
 
 The start passes these marks, each of which allows something more:
 
@@ -69,7 +69,7 @@ from rpcnet._core.membership.gossip import GossipQueue
 from rpcnet._core.membership.members import FIRST_VITALS, MemberRecord, check_metadata, node_id_of
 from rpcnet._core.partition.departure import CHECK_INTERVAL, Departure
 from rpcnet._core.partition.partition import PartitionSnapshot
-from rpcnet._core.registry.periodic_turns import RUNNING_TAG, chosen_node, is_finishing, with_periodic
+from rpcnet._core.registry.periodic_choice import RUNNING_TAG, chosen_node, is_finishing, with_periodic
 from rpcnet._core.registry.readiness import is_ready, with_readiness
 from rpcnet._core.registry.snapshots import RegistrySnapshot
 from rpcnet._core.signals import Leave, UpdateRecord
@@ -342,14 +342,14 @@ class NodeAssembly(ServerAssembly):
     def _with_periodic(self, tags: Mapping[str, str]) -> dict[str, str]:
         """Return tags plus an internal tag with the periodic methods that this node offers to run.
 
-        All nodes read this tag to agree on which node has the turn for each method. Methods that run on every node are
+        All nodes read this tag to agree on which node is chosen for each method. Methods that run on every node are
         not listed.
         """
         methods = [handler.definition for handler in self.table.periodic.values()]
         names = {method.full_name for method in methods if method.schedule and not method.schedule.on_each}
         # `self._periodic` makes the periodic calls. It is None until the tasks start; the port may not be open then.
         if self._periodic is not None and self.endpoint.draining.is_set():
-            # A draining node takes no more turns. In another tag, it lists the methods that it is still running, so
+            # A draining node is no longer chosen. In another tag, it lists the methods that it is still running, so
             # that no other node starts them.
             return with_periodic(tags, names & self._periodic.running, RUNNING_TAG)
         return with_periodic(tags, names)
@@ -367,17 +367,17 @@ class NodeAssembly(ServerAssembly):
     def _is_writable(self) -> bool:
         """Return False if periodic methods must be skipped, with a warning, because the node lacks its quorum."""
         if self._is_starting:
-            return True  # It is too early for the warning, and `_has_turn` prevents the runs anyway.
+            return True  # It is too early for the warning, and `_is_chosen` prevents the runs anyway.
         return self.membership.writable
 
-    def _has_turn(self, method: MethodDefinition) -> bool:
+    def _is_chosen(self, method: MethodDefinition) -> bool:
         """Return whether this node should run a periodic method now."""
         if self._is_starting:
             return False
         snapshot = self.registry.snapshot()
         is_alone = len(snapshot.nodes) == 1
         if is_alone and trio.current_time() < self._expects_peers_until:
-            return False  # The node is about to meet the others, and one of them may have the turn.
+            return False  # The node is about to meet the others, and one of them may be chosen.
         if method.schedule is not None and method.schedule.on_each:
             return True
         # Every node chooses among the nodes that serve this service, and with the same registry they all agree.

@@ -488,7 +488,7 @@ class ServerAssembly:
             self.address,
             drain_timeout=self.config.drain_timeout,
             is_writable=self._is_writable,
-            has_turn=self._has_turn,
+            is_chosen=self._is_chosen,
             announce_runs=self._announce,
         )
         return {
@@ -509,7 +509,7 @@ class ServerAssembly:
         """Return False if a partition forbids this node to run periodic methods."""
         return True
 
-    def _has_turn(self, method: MethodDefinition) -> bool:
+    def _is_chosen(self, method: MethodDefinition) -> bool:
         """Return whether this node should run a periodic method. A standalone server should, once it has started."""
         return self._has_started
 

@@ -195,7 +195,7 @@ class Batcher:
         """The call that is collecting or running a batch now. None if no call waits, if all waiting calls have keys
         that are aside, or if too many batches are aside."""
         self._running: _Batch | None = None
-        """The batch that has the turn to run; None while the leader collects, or there is no leader."""
+        """The batch that may run now; None while the leader collects, or there is no leader."""
         self._aside: dict[Hashable, _Batch] = {}
         """The batches that have stepped aside, by key."""
         self._returning: dict[_Batch, trio.Event] = {}
@@ -251,7 +251,7 @@ class Batcher:
         return functools.partial(self._invoke, capture)
 
     async def _invoke(self, capture: Capture[T], call: IncomingCall, arguments: list[object]) -> Captured[T]:
-        """Queue a call, lead a batch if it is the call's turn, and return the call's outcome."""
+        """Queue a call, lead a batch if the call is to lead, and return the call's outcome."""
         omitted = [parameter.make_default() for parameter in self._parameters[len(arguments) :]]
         deadline = min(call.deadline, trio.current_effective_deadline())  # middleware may have set an earlier one
         arguments = [*arguments, *omitted]
@@ -270,7 +270,7 @@ class Batcher:
                 self._leader = member
             else:
                 self._shorten_wait(member)
-                await self._wait_for_turn(member)
+                await self._wait_for_lead(member)
             if self._leader is member:
                 await self._lead(member)
         finally:
@@ -286,7 +286,7 @@ class Batcher:
             member.outcome.error = copy_of_error(member.outcome.error, member.outcome.error.__traceback__)
         return member.outcome
 
-    async def _wait_for_turn(self, member: _Member) -> None:
+    async def _wait_for_lead(self, member: _Member) -> None:
         """Wait until a call has its outcome, or is to lead.
 
         Raises:
@@ -350,11 +350,11 @@ class Batcher:
         # `_pass_lead` takes the batch out of `_aside`, and sets the event. The loop repeats if another task of the
         # batch has made it step aside again before this task has woken up.
         while batch in self._aside.values():
-            has_turn = self._returning.setdefault(batch, trio.Event())
+            may_run = self._returning.setdefault(batch, trio.Event())
             if self._leader is None:
                 self._pass_lead()
             with trio.CancelScope(shield=True):
-                await has_turn.wait()
+                await may_run.wait()
 
     def _abandon(self, member: _Member) -> None:
         """Record that a call no longer waits for its batch, and cancel the batch if none does."""

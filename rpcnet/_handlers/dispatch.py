@@ -81,7 +81,7 @@ from .lead import Lead
 from .loop_watch import LoopWatch
 from .pump import Pump
 from .running import CALLBACK, TRIO_TASK, RunningCall, Starter, drive
-from .turns import SLICE_CALLS, SLICE_SECONDS, pause
+from .step_queue import SLICE_CALLS, SLICE_SECONDS, pause
 
 if TYPE_CHECKING:
     from .asyncio.dispatch import AsyncioDispatcher

@@ -10,8 +10,8 @@ The rules of this file:
 
 * A value whose uses overlap never becomes unused by itself. So it is *paused*: once its current uses have ended, it is
   closed. New uses wait until it is loaded again, after the other values that are waiting for a place.
-* Before a busy value may be paused, it has its *turn*: it stays available for as long as its load took. So at most half
-  of the time is spent on loading.
+* Before a busy value may be paused, it has its *quantum*: it stays available for as long as its load took. So at most
+  half of the time is spent on loading.
 * A use is *stuck* if it has taken twice as long as any earlier use. A value with such a use is not paused. The use may
   never end, as in an endless stream, or it may be waiting for a new use, so that a pause would be a deadlock.
 * The load of one value may use another value, and keep it open. The first value is then a *holder* of the second, and
@@ -27,8 +27,8 @@ from typing import Any, Protocol
 import attrs
 import trio
 
-_SHORTEST_TURN = 1.0
-"""Seconds for which a busy value has its turn, however fast it was loaded."""
+_SHORTEST_QUANTUM = 1.0
+"""The least quantum of a busy value in seconds, however fast it was loaded."""
 _SHORTEST_PATIENCE = 1.0
 """Seconds before which no use counts as stuck."""
 
@@ -97,7 +97,7 @@ class Entry:
     is_closed: bool = False
     paused_for: set[EntryCache] = attrs.field(factory=set)
     """The caches that have paused the value: its own, or the caches of values that it holds. Empty if none has."""
-    turn_begun: float = 0.0
+    quantum_begun: float = 0.0
     """When the value was opened, or its last pause was given up."""
     used_at: float = 0.0
     """When the latest use ended."""
@@ -142,9 +142,9 @@ def choose_to_pause(entries: Iterable[Entry], count: int, now: float) -> list[En
     ranks: dict[Entry, tuple[bool, bool, float]] = {}
     for entry in entries:
         uses = entry.active_uses()
-        has_turn = now < entry.turn_begun + max(entry.load_seconds, _SHORTEST_TURN)
+        is_in_quantum = now < entry.quantum_begun + max(entry.load_seconds, _SHORTEST_QUANTUM)
         is_stuck = any(now - use.begun > max(2 * use.entry.longest_use, _SHORTEST_PATIENCE) for use in uses)
-        if not entry.is_open or (uses and has_turn) or is_stuck:
+        if not entry.is_open or (uses and is_in_quantum) or is_stuck:
             continue
         # The lowest rank wins. Prefer unused values, then values that are already paused, then values with short uses.
         ranks[entry] = bool(uses), not entry.paused_for, entry.longest_use

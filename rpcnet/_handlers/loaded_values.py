@@ -15,8 +15,8 @@ Terms:
 * A cache has ``max_items`` *places*. A value occupies one from the start of its load until it is freed.
 * A value whose uses overlap would never become unused. To make room, it is *paused*: new uses wait until it has been
   closed and loaded again, or until the pause is given up and the value *resumes*.
-* A busy value is not paused during its *turn*, which begins when the value is opened or resumed. Nor is it paused while
-  one of its uses is *stuck*, which means that the use has taken twice as long as any earlier use.
+* A busy value is not paused during its *quantum*, which begins when the value is opened or resumed. Nor is it paused
+  while one of its uses is *stuck*, which means that the use has taken twice as long as any earlier use.
 * The load of one value may use another value and keep it open. When that load has ended, the first value is a *holder*
   of the second. A use is *active* unless it is the use of a holder, which does not end by itself.
 
@@ -220,9 +220,10 @@ class ValueCache:
                 # Update `longest_use`, the measure for stuck uses. The use of a holder is left out, because it lasts as
                 # long as the holder is open.
                 if use.holder is None:
-                    # Only the time within the current turn counts, so that a stuck use does not prolong the next pause.
-                    seconds_in_turn = entry.used_at - max(use.begun, entry.turn_begun)
-                    entry.longest_use = max(entry.longest_use, seconds_in_turn)
+                    # Only the time within the current quantum counts, so that a stuck use does not prolong the next
+                    # pause.
+                    seconds_in_quantum = entry.used_at - max(use.begun, entry.quantum_begun)
+                    entry.longest_use = max(entry.longest_use, seconds_in_quantum)
             entry.drop_reported_error()  # The last use of a failed load frees the error and its traceback.
         if is_unused:
             with suppress(trio.RunFinishedError):  # the thread was abandoned
@@ -339,12 +340,12 @@ class ValueCache:
 
     def resume(self, entry: Entry) -> None:
         """End the pause of an open value, and give it the uses that have waited in the key's second entry."""
-        entry.turn_begun = self._owner.now()
+        entry.quantum_begun = self._owner.now()
         if (waiting := self._waiting.pop(entry.key, None)) is not None:
             while waiting.uses:
                 use, _ = waiting.uses.popitem()
                 use.entry = entry
-                use.begun = entry.turn_begun
+                use.begun = entry.quantum_begun
                 entry.uses[use] = None
                 self._hits += 1
             # Wake the moved uses, which still wait for the events of the second entry.
@@ -513,12 +514,12 @@ class ValueCache:
         self._load_seconds += entry.load_seconds
         with self._lock:
             entry.is_open = True
-            entry.turn_begun = entry.used_at = self._owner.now()
+            entry.quantum_begun = entry.used_at = self._owner.now()
             for use in list(entry.uses):
-                use.begun = entry.turn_begun
+                use.begun = entry.quantum_begun
         self._owner.on_load(entry)  # This second call reports that the value is open.
         # `interval` is None, unless this key is loaded again and again because keys evict each other.
-        interval = self._reloads.note_load(entry.key, entry.load_seconds, entry.turn_begun)
+        interval = self._reloads.note_load(entry.key, entry.load_seconds, entry.quantum_begun)
         if interval is not None and self._owner.on_thrashing is not None:
             self._owner.on_thrashing(entry, interval)
         entry.settled.set()

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from .turns import Turns
+from .step_queue import StepQueue
 
 log = logging.getLogger("rpcnet.rpc")
 _QUIET_FOR = 60.0
@@ -42,8 +42,8 @@ class LoopWatch:
     """Called for each step that is too long, with its seconds and the name of its method."""
     in_threads: Callable[[float], Sequence[str]] = lambda _: ()
     """Returns the methods that have had a thread since a time."""
-    turns: Turns = attrs.field(factory=Turns)
-    """Makes the node read its port between the long steps of handlers; see ``turns.py``."""
+    step_queue: StepQueue = attrs.field(factory=StepQueue)
+    """Makes the node read its port between the long steps of handlers; see ``step_queue.py``."""
     _blocked_at: float = -math.inf
     """When a step that was too long has last ended."""
     _reported: dict[str, float] = attrs.field(factory=dict)

@@ -1,14 +1,15 @@
 """The calls that a node makes to its own ``@periodic`` methods. Each such call is a *run*.
 
-Some methods should run on only one node of a cluster. The node that is to run such a method has the *turn*. A node is
-*writable* unless a network partition has left it without a quorum. No method runs on a node that is not writable.
+Some methods should run on only one node of a cluster. The node that is to run such a method is the *chosen* node. A
+node is *writable* unless a network partition has left it without a quorum. No method runs on a node that is not
+writable.
 
 The rules of this file:
 
 * A run goes through the same code as an incoming call, but has no connection. Its method has a number like any other.
   But the node does not tell other nodes that number, and only admits calls of it that come from this file.
 * Runs are due when the Unix time is a multiple of their interval, such as at each full minute for ``every=60``. So the
-  rhythm survives a restart, or a move of the turn to another node. Runs that become due during a run are skipped.
+  rhythm survives a restart, or the choice of another node. Runs that become due during a run are skipped.
 * A run lasts until its handler has ended, even if it was cancelled, or middleware has answered in its place.
 * A node that is about to stop, or *drains*, starts no run. A run that has begun gets ``drain_timeout`` seconds to end.
 """
@@ -34,7 +35,7 @@ from .handlers import Handler
 
 log = logging.getLogger("rpcnet.rpc")
 _CHECK_INTERVAL = 0.25
-"""Seconds between two checks, during a run, that the node still has the turn. No event announces every such change."""
+"""Seconds between two checks, during a run, that the node is still chosen. No event announces every such change."""
 _WARNING_INTERVAL = 600.0
 """Seconds for which a warning is not repeated for the same method."""
 _CANCELLED = "the run of %s is cancelled, because %s"
@@ -83,7 +84,7 @@ class PeriodicCalls:
         address: the address that it advertises.
         drain_timeout: seconds for which a run may go on while the node drains.
         is_writable: returns whether the node may run any method.
-        has_turn: returns whether the node is to run a method now, if it is writable and does not drain.
+        is_chosen: returns whether the node is to run a method now, if it is writable and does not drain.
         announce_runs: tells the cluster which methods still run here, so that no other node starts them too early. It
             is called when a run has ended while the node drains.
     """
@@ -96,14 +97,14 @@ class PeriodicCalls:
         *,
         drain_timeout: float,
         is_writable: Callable[[], bool],
-        has_turn: Callable[[MethodDefinition], bool],
+        is_chosen: Callable[[MethodDefinition], bool],
         announce_runs: Callable[[], Awaitable[None]],
     ) -> None:
         self._peer = endpoint.name, node_id, address  # the caller of each run is the node itself
         self._draining = endpoint.draining
         self._drain_timeout = drain_timeout
         self._is_writable = is_writable
-        self._has_turn = has_turn
+        self._is_chosen = is_chosen
         self._announce_runs = announce_runs
         self._warned_at: dict[tuple[str, str], float] = {}
         """When each warning was last logged, by its message and the name of the method."""
@@ -164,7 +165,7 @@ class PeriodicCalls:
         if not self._is_writable():
             self._warn("%s does not run on this node, which has no quorum and is not writable", method)
             return False
-        return self._has_turn(method)
+        return self._is_chosen(method)
 
     async def _watch(self, call: IncomingCall, session: _OwnSession, method: MethodDefinition) -> None:
         """Wait for the end of a run, cancel the run if it may not go on, and log its failure."""
@@ -197,8 +198,8 @@ class PeriodicCalls:
         stop_at = math.inf
         while not session.ended.is_set():
             now = trio.current_time()
-            # A draining node may finish the run that it has begun, whoever has the turn now.
-            may_go_on = self._is_writable() and (self._draining.is_set() or self._has_turn(method))
+            # A draining node may finish the run that it has begun, whichever node is chosen now.
+            may_go_on = self._is_writable() and (self._draining.is_set() or self._is_chosen(method))
             if not may_go_on:
                 return "this node no longer has the turn"
             if self._draining.is_set():

@@ -15,7 +15,7 @@ import trio
 import rpcnet
 import rpcnet.ext.asyncio
 from rpcnet._handlers import abandoning
-from rpcnet._handlers.turns import LONG_STEP
+from rpcnet._handlers.step_queue import LONG_STEP
 
 SECURITY = rpcnet.Security.shared_secret(bytes(range(32)))
 PATIENCE = 30

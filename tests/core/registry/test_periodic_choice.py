@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import attrs
 
-from rpcnet._core.registry.periodic_turns import PERIODIC_TAG, RUNNING_TAG, chosen_node, is_finishing, with_periodic
+from rpcnet._core.registry.periodic_choice import PERIODIC_TAG, RUNNING_TAG, chosen_node, is_finishing, with_periodic
 from rpcnet._core.registry.readiness import with_readiness
 from rpcnet.events import NodeInfo, NodeState
 

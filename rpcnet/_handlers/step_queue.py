@@ -8,7 +8,7 @@ A *step* of a handler is the code between two of its suspensions. When a step ha
 method first pauses for a few iterations of the scheduler, in which the port is read. Such handlers wait for each other
 in the order in which they woke. Methods without long steps never wait.
 
-``running.py`` runs the steps, and uses :class:`Turns` in this order:
+``running.py`` runs the steps, and uses :class:`StepQueue` in this order:
 
 1. After a long step, ``on_long_step`` adds the kind of that step to ``steps``, and asks for a pause.
 2. Before a step whose kind is in ``steps``, the handler calls ``wait``, which queues it and makes that pause.
@@ -27,17 +27,17 @@ SLICE_SECONDS = 0.01
 """Seconds after which a dispatcher, which starts the handlers of waiting calls one after another, must pause."""
 SLICE_CALLS = 256
 """The number of calls after which a dispatcher must pause."""
-_PAUSE_TURNS = 4
+_PAUSE_ITERATIONS = 4
 """The iterations of Trio's scheduler that it takes to read a probe and answer it."""
 
 
 async def pause() -> None:
     """Yield to the scheduler for long enough that the node can read a probe of another node, and answer it."""
-    for _ in range(_PAUSE_TURNS):
+    for _ in range(_PAUSE_ITERATIONS):
         await trio.lowlevel.checkpoint()
 
 
-class Turns:
+class StepQueue:
     """The queue of the handlers that are about to compute."""
 
     def __init__(self) -> None:

@@ -1,16 +1,15 @@
 """Decides which node runs a periodic method that must run on only one node of the cluster.
 
-There is no election. Every node applies the same rule to its list of members, and so comes to the same choice. The
-chosen node has the *turn*.
+There is no election. Every node applies the same rule to its list of members, and so comes to the same choice.
 
 The rules of this file:
 
 * A node lists its periodic methods in a tag, which nodes of all versions relay. So a node whose version or
   implementation of the service lacks the method is never chosen.
-* The turn belongs to the node that started first, so a newcomer does not take it away. Nodes that are not ready
+* The node that started first is chosen, so a newcomer does not replace it. Nodes that are not ready
   (``readiness.py``) are only chosen if no node is ready.
 * A *halted* node, whose side of a partition may not continue, runs no periodic method, and is never chosen.
-* A suspected node keeps its turn until it is declared failed. It may still be running the method, because it does not
+* A suspected node stays chosen until it is declared failed. It may still be running the method, because it does not
   suspect itself.
 * A node that is draining before it stops lists the methods that it is still running in another tag. No node starts
   these methods meanwhile.
