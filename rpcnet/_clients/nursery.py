@@ -56,7 +56,7 @@ class ChildSettings:
     """Seconds that the handler of a cancelled child has to end."""
 
     async def run(self, call: Callable[[], Awaitable[_T]]) -> _T:
-        """Make a child's call when it is its turn, and return when the handler has ended, whatever ended the call."""
+        """Make a child's call when it may start, and return when the handler has ended, whatever ended the call."""
         cleanup = Cleanup(self.cleanup_timeout)  # collects the cancelled calls whose handlers are still running
         cleanup.open()  # This applies to the calls that the current task makes from now on.
         async with self.limiter:

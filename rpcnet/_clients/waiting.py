@@ -70,7 +70,7 @@ from rpcnet._core.scheduling.backlog import REVIEW_INTERVAL, Backlog, Reach, Rem
 from rpcnet._core.scheduling.job import Job, JobState
 from rpcnet._core.scheduling.load_limit import LoadLimit
 from rpcnet._core.scheduling.messages import PATIENT_AFTER
-from rpcnet._core.scheduling.transfers import UploadTurns
+from rpcnet._core.scheduling.transfers import UploadGate
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.expiries import Expiry, withdraw
 from rpcnet._tasks.channels.subscriptions import Listeners
@@ -281,7 +281,7 @@ class WaitingCalls:
         """A cache for :meth:`_still_holds`: the latest tuple of workers, and the set of their ids."""
         self._dials: dict[str, None] = {}
         """The ids of the nodes that are being dialled for waiting calls."""
-        self._turns = UploadTurns()
+        self._gate = UploadGate()
         """Orders the uploads of calls with deadlines; see :meth:`admits`."""
         self.shed = 0
         """How many calls were refused."""
@@ -657,7 +657,7 @@ class WaitingCalls:
         """Return whether a call with a deadline may begin its upload to a node now, or must let others finish first."""
         session = self._endpoint.session(node.address, node.name)
         now = self._now()
-        return session is None or self._turns.admit(session, session.bytes_to_send(job.body), job.deadline - now, now)
+        return session is None or self._gate.admit(session, session.bytes_to_send(job.body), job.deadline - now, now)
 
     # --- the end of a wait
 

@@ -77,7 +77,7 @@ class Forker:
         """What :func:`_inherited_state` returned when the server was started."""
         self._has_forked = False
         """Whether the latest server has proved to work."""
-        self.turn = trio.Lock()
+        self.start_lock = trio.Lock()
         """Lets one process start at a time, because a starting process takes twice the descriptors of a running one."""
 
     def start(self, directory: Path | None) -> None:

@@ -82,7 +82,7 @@ class Retry:
 class _Queue:
     """The retries of one method that have failed in the same processes. Only the oldest retry looks for a slot."""
 
-    turn: trio.Lock = attrs.Factory(trio.Lock)
+    lock: trio.Lock = attrs.Factory(trio.Lock)
     """Held by the oldest retry."""
     retries: dict[Retry, None] = attrs.Factory(dict)
     """An ordered set, the oldest retry first."""
@@ -239,14 +239,14 @@ class PoolJobs:
         return Retry(route, checksum, failures, now)
 
     @contextlib.asynccontextmanager
-    async def turn_of(self, retry: Retry) -> AsyncGenerator[None, None]:
+    async def first_in_queue(self, retry: Retry) -> AsyncGenerator[None, None]:
         """Queue a retry, and enter the block when it is the oldest in its queue. In the block, it waits for a slot."""
         key = (retry.route.number, retry.tried)
         queue = self._queues.setdefault(key, _Queue())
         queue.retries[retry] = None
         self._waiting.add(retry.checksum)
         try:
-            async with queue.turn:
+            async with queue.lock:
                 yield
         finally:
             self._waiting.remove(retry.checksum)

@@ -67,13 +67,13 @@ class Launch:
     forker: forking.Forker | None = None
     """The fork server of the pool; None if the process must be spawned."""
 
-    def turn(self) -> contextlib.AbstractAsyncContextManager[None]:
+    def start_lock(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Return the context manager inside which the caller creates the descriptors of the process, and starts it.
 
         With a fork server, it is a lock that lets only one process start at a time, because the node has twice as
         many descriptors for a process that is starting as for a process that runs.
         """
-        return contextlib.nullcontext() if self.forker is None else self.forker.turn
+        return contextlib.nullcontext() if self.forker is None else self.forker.start_lock
 
 
 class Child:

@@ -431,7 +431,7 @@ class WorkerProcess:
         """
         with contextlib.ExitStack() as stack:
             try:
-                async with launch.turn():
+                async with launch.start_lock():
                     process, log_socket = await self._spawn(launch, stack)
             except OSError as error:
                 self.state = State.ENDED

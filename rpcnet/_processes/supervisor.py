@@ -825,7 +825,7 @@ class PoolSupervisor:
         """
         seconds = min(call.deadline - trio.current_time(), self.config.rpc.queue_timeout or math.inf)
         with trio.move_on_after(max(seconds / 2, 0)):
-            async with self._jobs.turn_of(retry):
+            async with self._jobs.first_in_queue(retry):
                 while self._takers.of(retry.route).processes and self._must_wait(retry.route, retry):
                     await self._room.park()
         return self._jobs.least_busy(retry.route, retry)

@@ -71,7 +71,7 @@ from .function import ScatteredFunction, check_no_retry, is_function, name_of, w
 from .window import ItemRecord, LatestResult, ScatterWindow
 
 logger = logging.getLogger("rpcnet.client")
-_CALLS_PER_TURN = 32
+_CALLS_PER_BURST = 32
 """How many calls are sent together. With half of the default window, the workers answer one half while this process
 prepares the other half. With a whole window, both sides would wait for each other in turn."""
 _IN_THREAD = (
@@ -241,11 +241,11 @@ class ManyCalls(ABC):
     async def _call_each(self, values: AsyncIterable[Any], record_for: Callable[[Any], ItemRecord]) -> None:
         """Start a call for each value, and wait whenever the window is full.
 
-        The calls are started in *turns* of up to ``_CALLS_PER_TURN``, which are sent together.
+        The calls are started in *bursts* of up to ``_CALLS_PER_BURST``, which are sent together.
         """
         async with iterating(values) as iterator:
             window = self.window
-            left_in_turn = _CALLS_PER_TURN
+            left_in_burst = _CALLS_PER_BURST
             # The deadline of the calls can only change while a generator runs, or while this task waits. So items that
             # are in memory reuse the deadline until the next wait, which resets it to None.
             deadline = None
@@ -262,16 +262,16 @@ class ManyCalls(ABC):
                 self._begin(record, deadline)
                 if window.has_failed:  # the cancellation would only arrive at the next checkpoint
                     return
-                left_in_turn -= 1
-                if window.room > 0 and left_in_turn:
+                left_in_burst -= 1
+                if window.room > 0 and left_in_burst:
                     continue
 
-                # The turn is over. Yield to the scheduler, so that the calls are sent.
+                # The burst is over. Yield to the scheduler, so that the calls are sent.
                 if window.room > 0:
                     await trio.lowlevel.checkpoint()
                 while window.room <= 0:
                     await self._wait_for_capacity()
-                left_in_turn = _CALLS_PER_TURN
+                left_in_burst = _CALLS_PER_BURST
                 deadline = None
 
     async def _wait_for_capacity(self) -> None:

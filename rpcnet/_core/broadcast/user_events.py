@@ -244,7 +244,7 @@ class UserEventMachine:
         return []
 
     def _receive(self, event: Event, data: bytes, now: float) -> list[UserEffect]:
-        """Process an event of another node: pass it on if it is new, and deliver the events whose turn has come."""
+        """Process an event of another node: pass it on if it is new, and deliver the events that are next in order."""
         if event.identity.sender == self._local().id:
             return []
         delivered = self._order.accept(event, now)

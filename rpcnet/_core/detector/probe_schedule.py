@@ -9,12 +9,12 @@ The rules of this file:
 * Probing is round robin in passes. Each pass is a random order, drawn step by step, and new members are inserted at a
   random place. So of N members, none waits longer than ``2N - 1`` periods (SWIM, section 4.3), and the order is
   unpredictable.
-* No operation is proportional to the number of members. A *cursor* divides the list: the members before it have had
-  their turn in this pass, and the others have not. The order within each part does not matter, so members can be
+* No operation is proportional to the number of members. A *cursor* divides the list: the members before it have
+  been drawn in this pass, and the others have not. The order within each part does not matter, so members can be
   added and removed by swapping.
 * A member costs an entry in a list and in a dict, and four small floats in parallel arrays. It has no object of its
   own, because a simulation holds five thousand members in each of five thousand nodes.
-* A member that was heard on a connection in the last period needs no probe, and its turn passes to the next member. At
+* A member that was heard on a connection in the last period needs no probe, and the next member is drawn instead. At
   most eight members are skipped at once; then no member is probed in this period. After ten such periods, a member is
   probed anyway, so that round trips, losses and coordinates stay current.
 * The number of probes out of turn per period is limited, and so is the queue of members that wait for one. The reasons
@@ -48,7 +48,7 @@ class Peers:
         self._columns = tuple(array("f") for _ in range(_N_COLUMNS))
         """The members' coordinates, in the order of ``_nodes``."""
         self._cursor = 0
-        """How many members have had their turn in this pass."""
+        """How many members have been drawn in this pass."""
 
     def __len__(self) -> int:
         return len(self._nodes)
@@ -80,7 +80,7 @@ class Peers:
             column.append(_UNKNOWN)
         self._index[node.id] = size
         if self._cursor and rng.randint(0, size) < self._cursor:
-            # The random place is among the members that have had their turn, so the new member waits for the next pass.
+            # The random place is among the members that have been drawn, so the new member waits for the next pass.
             self._swap(size, self._cursor)
             self._cursor += 1
 
@@ -97,8 +97,9 @@ class Peers:
         if at is None:
             return
         if at < self._cursor:
-            # The last member of the list is about to fill the hole. If that member is still waiting for its turn, a
-            # place before the cursor would cost it that turn. So first move the hole to the other side of the cursor.
+            # The last member of the list is about to fill the hole. If that member has not been drawn yet, a
+            # place before the cursor would make the pass skip it. So first move the hole to the other side of the
+            # cursor.
             self._cursor -= 1
             self._swap(at, self._cursor)
             at = self._cursor
@@ -114,7 +115,7 @@ class Peers:
             return None
         if self._cursor >= len(self._nodes):
             self._cursor = 0  # A new pass begins.
-        # Draw one of the members that have not had their turn, and move the cursor past it.
+        # Draw one of the members that have not been drawn, and move the cursor past it.
         self._swap(self._cursor, rng.randrange(self._cursor, len(self._nodes)))
         self._cursor += 1
         return self._nodes[self._cursor - 1]

@@ -357,8 +357,8 @@ class MetadataStore:
 
         Every third attempt goes to an owner, beginning with the first, or with the second if many bodies are missing.
         """
-        owners_turn = 1 if is_many else 0
-        if want.attempts % 3 != owners_turn:
+        owner_attempt = 1 if is_many else 0
+        if want.attempts % 3 != owner_attempt:
             return None
         owners = [node_id for node_id in self._owners[digest] if node_id in alive]
         return self._rng.choice(owners) if owners else None

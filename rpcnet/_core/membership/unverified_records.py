@@ -21,7 +21,7 @@ from .messages import FIRST_CHECK_SEQ
 
 _MAX_CHECKS = 1024
 _PAUSES = (1.0, 5.0, 25.0)  # Seconds to wait for an answer after each ping.
-_PER_TURN = 8  # The most pings that one call of ``due`` asks for.
+_MOST_PINGS = 8  # The most pings that one call of ``due`` asks for.
 
 
 @attrs.define(eq=False)
@@ -75,7 +75,7 @@ class UnverifiedRecords:
         """Return the records whose nodes must be pinged now, a few at a time; drop a record after its last ping."""
         asking: list[Check] = []
         for check in list(self._checks.values()):
-            if check.due_at > now or len(asking) == _PER_TURN:
+            if check.due_at > now or len(asking) == _MOST_PINGS:
                 continue
             if check.asked == len(_PAUSES):
                 del self._checks[check.record.id]

@@ -130,7 +130,7 @@ class Renewal:
         self.confirmations = Confirmations(voters, strategy)
         self._confirmed_until = -math.inf
         """On a blind node, the generations that began before this time are confirmed."""
-        self._turn = int.from_bytes(hash_of([voters.local_id]))
+        self._rotation = int.from_bytes(hash_of([voters.local_id]))
         """Selects the members that are asked next. It starts at a hash, so that nodes do not all ask the same one."""
 
     @property
@@ -334,7 +334,7 @@ class Renewal:
         # The members that are halted by their own count, and have not answered yet. A member that `is_following` is
         # only halted because other nodes are. `take` stores the answers in `voters.sure_at`.
         halted = [node for node in others if node.is_halted and not node.is_following and node.id not in voters.sure_at]
-        self._turn += 1
+        self._rotation += 1
         self._ask_some(halted, MOST_QUESTIONS, now)
         self._ask_some([node for node in others if not node.is_halted], 1, now)
 
@@ -354,16 +354,16 @@ class Renewal:
         # `collect` schedules the rounds of questions. It returns how many members to ask now, or 0 if no round is due.
         n_questions = confirmations.collect(now, self._overlap / _STEPS_PER_OVERLAP)
         if n_questions:
-            self._turn += 1
+            self._rotation += 1
             self._ask_some(confirmations.candidates(), n_questions, now, confirmations.wanted)
 
     def _ask_some(self, nodes: list[NodeInfo], most: int, now: float, generations: tuple[bytes, ...] = ()) -> None:
-        """Queue questions to at most ``most`` of these nodes. The next turn continues with the nodes after them.
+        """Queue questions to at most ``most`` of these nodes. The next round continues with the nodes after them.
 
         ``generations`` has the digests of the generations that this node wants confirmed; empty for a halted node.
         """
         for offset in range(min(most, len(nodes))):
-            node = nodes[(self._turn * most + offset) % len(nodes)]
+            node = nodes[(self._rotation * most + offset) % len(nodes)]
             self.outbox.append((node.id, AskStanding(self._voters.local_id, now, generations)))
 
     def answer(self, question: AskStanding, now: float, *, is_writable: bool) -> None:

@@ -284,8 +284,8 @@ class SlotScheduler(Generic[C, P]):
 
     A waiter, which is a caller with a demand or with open offers for one method, is in one of three states::
 
-        state         the waiter                                in `_turns`   until
-        in turn       wants more offers than it has             yes           it has enough offers
+        state         the waiter                                in rotation   until
+        wanting       wants more offers than it has             yes           it has enough offers
         supplied      has all the offers that it wants          no            it wants more, or loses or uses an offer
         passed over   has let an offer expire                   no            its next demand or call arrives
 
@@ -300,7 +300,7 @@ class SlotScheduler(Generic[C, P]):
         """
         self._waiters: dict[tuple[P, int], _Waiter[P]] = {}
         """By caller and method."""
-        self._turns: OrderedDict[_Waiter[P], None] = OrderedDict()
+        self._rotation: OrderedDict[_Waiter[P], None] = OrderedDict()
         """The waiters that can use another offer, in the order in which they get one."""
         self._unanswered: dict[_Waiter[P], int] = {}
         """The waiters that have just begun to wait. Each must get an ``Offer``, for 0 calls if the node is full.
@@ -324,7 +324,7 @@ class SlotScheduler(Generic[C, P]):
         owner (``slot_keeper.py``) uses a timer to look again.
         """
         self._overtaken_by: int | None = None
-        """The method of a bound call that has overtaken the waiting callers; None once they have had their turn.
+        """The method of a bound call that has overtaken the waiting callers; None once they have been served.
 
         1. A bound call has to wait here, and :meth:`on_overtaken` sets this.
         2. Some call ends. ``_make_offer`` then promises a slot to one waiter, even if no slot is free.
@@ -350,7 +350,7 @@ class SlotScheduler(Generic[C, P]):
         if offer is not None and offer.promises_slot:
             return self._admit_promised(call, method, capacity)
         if offer is None:
-            if self._turns:
+            if self._rotation:
                 return Verdict.RETURN  # The call must not overtake the callers that wait.
             room_left = capacity.spare(method, *self._promised) + self._prefetch_limit(caller, method, capacity, now)
             if room_left <= 0:
@@ -449,7 +449,7 @@ class SlotScheduler(Generic[C, P]):
         offer = waiter.pop_offer(is_tentative=is_tentative)
         if offer is not None:
             self._offered[method] -= 1
-        self._update_turn(waiter)
+        self._update_rotation(waiter)
         return offer
 
     def on_overtaken(self, method: int, capacity: Capacity | None = None) -> None:
@@ -461,7 +461,7 @@ class SlotScheduler(Generic[C, P]):
                 such as in the queue for threads, this is the capacity of this scheduler's slots. Such a call only
                 overtakes if ``concurrency`` would allow another offer, because otherwise the callers must wait anyway.
         """
-        if self._turns and (capacity is None or capacity.allowed > sum(map(Counter.total, self._promised))):
+        if self._rotation and (capacity is None or capacity.allowed > sum(map(Counter.total, self._promised))):
             self._overtaken_by = method
 
     def on_started(self, method: int) -> None:
@@ -487,7 +487,7 @@ class SlotScheduler(Generic[C, P]):
             self._unanswered[waiter] = 0
         waiter.demand = demand
         waiter.heard_at = now
-        # Even with nothing declined, this queues the waiter for a turn, or forgets it if it wants nothing more.
+        # Even with nothing declined, this puts the waiter into the rotation, or forgets it if it wants nothing more.
         self._take_back(waiter, demand.declined)
 
     def awaits_offer(self, caller: P, method: int, *, is_large: bool) -> bool:
@@ -509,14 +509,14 @@ class SlotScheduler(Generic[C, P]):
         for _ in range(min(count, len(waiter.offers))):
             waiter.pop_offer()
             self._offered[waiter.method] -= 1
-        self._update_turn(waiter)
+        self._update_rotation(waiter)
 
-    def _update_turn(self, waiter: _Waiter[P]) -> None:
+    def _update_rotation(self, waiter: _Waiter[P]) -> None:
         """Keep a waiter in the queue while it wants more offers; forget it when it neither wants nor has any."""
         if len(waiter.offers) < waiter.demand.wanted:
-            self._turns[waiter] = None
+            self._rotation[waiter] = None
             return
-        self._turns.pop(waiter, None)
+        self._rotation.pop(waiter, None)
         if not waiter.offers:
             del self._waiters[waiter.caller, waiter.method]
 
@@ -532,9 +532,9 @@ class SlotScheduler(Generic[C, P]):
             if now >= waiter.heard_at + _FORGET_AFTER:
                 self._forget(waiter)
             elif overdue >= 0:
-                # The caller may be paused, so it also loses its turn until it is heard again.
+                # The caller may be paused, so it also leaves the rotation until it is heard again.
                 self._take_back(waiter, MAX_OFFERS)
-                self._turns.pop(waiter, None)
+                self._rotation.pop(waiter, None)
 
         stuck = [call for call, held in self.held.items() if held.returns_at <= now]
         for call in stuck:
@@ -606,7 +606,7 @@ class SlotScheduler(Generic[C, P]):
     def _make_offer(self, capacity: Capacity, now: float, *, has_ended: bool) -> _Waiter[P] | None:
         """Reserve room for one call of the next waiter that can use some; return that waiter, or None."""
         self.awaits_transfers = False
-        for waiter in self._turns:
+        for waiter in self._rotation:
             caller = waiter.caller
             method = waiter.method
             # `results` and `arrivals` are only filled for a caller with large results or large requests.
@@ -622,7 +622,7 @@ class SlotScheduler(Generic[C, P]):
                 self._reserve(waiter, _Reservation(now, expires_at, promises_slot, is_early=not has_room))
                 return waiter
             if capacity.of_method is None:
-                break  # All waiters have the same limit, and this waiter keeps its turn.
+                break  # All waiters have the same limit, and this waiter stays first.
         return None
 
     def _is_link_busy(self, waiter: _Waiter[P], capacity: Capacity, now: float) -> bool:
@@ -659,12 +659,12 @@ class SlotScheduler(Generic[C, P]):
         return early_offers(upload, capacity.slots_of(waiter.method), cost, now - self._ended_at)
 
     def _was_overtaken(self, method: int, capacity: Capacity) -> bool:
-        """Return whether a bound call has taken a turn that a waiting caller of this method could have used."""
+        """Return whether a bound call has taken a slot that a waiting caller of this method could have used."""
         if self._overtaken_by is None:
             return False
         if self._overtaken_by == method or capacity.of_method is None:
             return True
-        # Another method has taken the turn. That only matters if this method's own limit would allow another call.
+        # Another method has taken the slot. That only matters if this method's own limit would allow another call.
         return capacity.of_method(method).allowed > self._offered[method] + self._held[method]
 
     def _reserve(self, waiter: _Waiter[P], offer: _Reservation) -> None:
@@ -673,9 +673,9 @@ class SlotScheduler(Generic[C, P]):
         self._offered[waiter.method] += 1
         if offer.promises_slot:
             self._overtaken_by = None
-        del self._turns[waiter]
+        del self._rotation[waiter]
         if len(waiter.offers) < waiter.demand.wanted:
-            self._turns[waiter] = None
+            self._rotation[waiter] = None
 
     def _prefetch_limit(self, caller: P, method: int, capacity: Capacity, now: float) -> int:
         """Return how many calls may wait here beyond the slots, so that no slot is idle while an offer travels.

@@ -16,7 +16,7 @@ The rules for one link:
   For that, ``slots.py`` compares :meth:`Throughput.seconds_for` with the duration of a job.
 
 Uploads to several nodes may share one thin link, such as the caller's own. They would then all end late, so the caller
-makes them take turns (:class:`UploadTurns`). A job with a deadline waits while the uploads to other nodes would need
+makes them take turns (:class:`UploadGate`). A job with a deadline waits while the uploads to other nodes would need
 over an eighth of its remaining time. Jobs for a node that is not behind the full link do not wait (:class:`Path`).
 """
 
@@ -74,7 +74,7 @@ class Throughput:
         slow        it has been busy for more than a moment      update           slow_at
         congested   the rest of a result needs over a moment     seconds_for      _congested_at
 
-    The rate is only measured while the link is busy. ``slow_at`` is for the uploads of a caller (:class:`UploadTurns`),
+    The rate is only measured while the link is busy. ``slow_at`` is for the uploads of a caller (:class:`UploadGate`),
     and congestion is for the results of a node.
 
     Positions count the bytes of the whole connection. While a large message is on its way, they are in this order::
@@ -343,7 +343,7 @@ class Link(Protocol):
         """Return how much of a request has to be uploaded; 0 for a small one."""
 
 
-class UploadTurns:
+class UploadGate:
     """Decides which uploads of one caller wait for others, because they may share a slow link.
 
     Each :class:`Link` is the connection with one node. The *shared link* is the part of the network that these

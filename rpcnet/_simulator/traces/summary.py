@@ -73,7 +73,7 @@ def summary(
     story.take(14, story.calls_of_each_method())
     story.take(3, story.events())
     if not story.with_clues:  # Without a clue, any part of the run may matter.
-        story.take(MAX_LINES, _in_turns([story.log(), story.calls_of_each_method(), story.faults()]))
+        story.take(MAX_LINES, _interleaved([story.log(), story.calls_of_each_method(), story.faults()]))
     story.take(10, story.faults_between_lines())
     if not story.chosen:
         return []
@@ -182,7 +182,7 @@ class _Story:
 
     def mentions(self) -> Iterator[Lines]:
         """Yield the calls and the lines of the log that contain a clue. All clues get the same share."""
-        return _in_turns(self._mentions_of(clue) for clue in self._clues)
+        return _interleaved(self._mentions_of(clue) for clue in self._clues)
 
     def _mentions_of(self, clue: str) -> Iterator[Lines]:
         """Yield the lines with one clue: for each method and server the first and the last, and then those between."""
@@ -194,7 +194,7 @@ class _Story:
         groups = _grouped(calls, lambda call: (call.method, call.server, bool(call.starts)))
         groups.sort(key=lambda group: not group[0].starts)
         queues = [map(self._call, _from_both_ends(group)) for group in groups]
-        return _in_turns([map(self._entry, _from_both_ends(log)), *queues])
+        return _interleaved([map(self._entry, _from_both_ends(log)), *queues])
 
     # --- stages 2 and 3: what is near
 
@@ -232,7 +232,7 @@ class _Story:
         unusual.sort(key=lambda call: self._distance(call.index))
         groups = _grouped(unusual, lambda call: (call.method, _oddity(call)))
         groups.sort(key=len)
-        for call in _in_turns(groups):
+        for call in _interleaved(groups):
             lines = self._call(call)
             yield lines if call.overlaps is None else self._call(call.overlaps) | lines
 
@@ -246,7 +246,7 @@ class _Story:
         keyed_methods = {call.method for call in self._calls if call.first_argument in self._ids}
         calls = [call for call in calls if call.method not in keyed_methods or call.first_argument in self._ids]
         calls.sort(key=lambda call: (not call.starts, self._distance(call.index)))
-        return map(self._call, _in_turns(_grouped(calls, lambda call: call.method)))
+        return map(self._call, _interleaved(_grouped(calls, lambda call: call.method)))
 
     def events(self) -> Iterator[Lines]:
         """Yield the membership events. Many nodes report the same event, and only the first report is wanted."""
@@ -305,11 +305,11 @@ def _grouped(items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]:
     return list(groups.values())
 
 
-def _in_turns(queues: Iterable[Iterable[T]]) -> Iterator[T]:
+def _interleaved(queues: Iterable[Iterable[T]]) -> Iterator[T]:
     """Yield the first item of each queue, then the second item of each, and so on."""
     return (item for items in zip_longest(*queues) for item in items if item is not None)
 
 
 def _from_both_ends(items: Sequence[T]) -> Iterator[T]:
     """Yield the first item, the last, the second, and so on."""
-    return islice(_in_turns([items, reversed(items)]), len(items))
+    return islice(_interleaved([items, reversed(items)]), len(items))

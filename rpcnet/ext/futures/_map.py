@@ -173,7 +173,7 @@ class Map(Group):
         """
         try:
             self._take_items()
-        except Exception as error:  # noqa: BLE001 - raised in its turn
+        except Exception as error:  # noqa: BLE001 - raised in order
             self._end_items()
             self._outcomes[self._taken] = _returning(error)
             self._taken += 1

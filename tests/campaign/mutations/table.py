@@ -286,8 +286,8 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="callers do not take turns",
         file="rpcnet/_core/scheduling/slots.py",
-        text="        del self._turns[waiter]\n",
-        replacement="        if len(waiter.offers) >= waiter.demand.wanted:\n            del self._turns[waiter]\n",
+        text="        del self._rotation[waiter]\n",
+        replacement="        if len(waiter.offers) >= waiter.demand.wanted:\n            del self._rotation[waiter]\n",
         why="one caller's batch starves the others",
         workload="slots",
     ),
@@ -462,8 +462,8 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="the first caller keeps its turn",
         file="rpcnet/_core/scheduling/slots.py",
-        text="        for waiter in self._turns:\n",
-        replacement="        for waiter in sorted(self._turns, key=lambda each: each.since):\n",
+        text="        for waiter in self._rotation:\n",
+        replacement="        for waiter in sorted(self._rotation, key=lambda each: each.since):\n",
         why="a short batch waits for the end of a long one",
         workload="farms",
     ),

@@ -15,7 +15,7 @@ from rpcnet._core.scheduling.backlog import Backlog, RemoteSlots
 from rpcnet._core.scheduling.job import JobState
 from rpcnet._core.scheduling.messages import Demand, Offer, decode_demand, encode_demand
 from rpcnet._core.scheduling.slots import Capacity, SlotScheduler, Verdict
-from rpcnet._core.scheduling.transfers import Throughput, UploadTurns
+from rpcnet._core.scheduling.transfers import Throughput, UploadGate
 
 FULL, FREE, MANY = Capacity(1, 0, 0), Capacity(1, 1, 1), Capacity(8, 8, 8)
 MB = 1_000_000
@@ -243,48 +243,48 @@ def answer(link, asked_at, seconds, unsent=0):
 
 
 def uploading(size, sent, now):
-    """Return the turns, and a link that has sent a part of an upload since the time 0."""
-    turns, link = UploadTurns(), line()
-    assert turns.admit(link, size, 6, 0)
+    """Return the gate, and a link that has sent a part of an upload since the time 0."""
+    gate, link = UploadGate(), line()
+    assert gate.admit(link, size, 6, 0)
     link.throughput.update(0, 0, 0)
     link.throughput.add(size, 0)
     link.throughput.update(sent, size - sent, now)
-    return turns, link
+    return gate, link
 
 
 def test_uploads_start_together_until_one_has_proved_slow():
-    turns, _ = uploading(MB, 1000, 0.2)
-    assert all(turns.admit(link, MB, 0.1, 0.2) for link in [line() for _ in range(8)])
+    gate, _ = uploading(MB, 1000, 0.2)
+    assert all(gate.admit(link, MB, 0.1, 0.2) for link in [line() for _ in range(8)])
 
 
 @pytest.mark.parametrize(("seconds", "admitted"), [(0.2, 8), (2.9, 8), (5, 2), (60, 8)])
 def test_only_jobs_with_time_to_spare_wait_for_the_first_measurement(seconds, admitted):
-    turns, links = UploadTurns(), [line() for _ in range(8)]
-    assert sum(turns.admit(link, MB // 2, seconds, 0) for link in links) == admitted
+    gate, links = UploadGate(), [line() for _ in range(8)]
+    assert sum(gate.admit(link, MB // 2, seconds, 0) for link in links) == admitted
 
 
 def test_a_link_that_was_fast_starts_its_next_burst_together():
-    turns, fast = uploading(MB, MB, 0.01)
-    assert all(turns.admit(link, MB // 2, 5, 60) for link in [fast, *[line() for _ in range(7)]])
+    gate, fast = uploading(MB, MB, 0.01)
+    assert all(gate.admit(link, MB // 2, 5, 60) for link in [fast, *[line() for _ in range(7)]])
 
 
 def test_on_a_slow_link_an_upload_waits_for_those_that_need_much_of_its_time():
-    (turns, one), other = uploading(2 * MB, MB // 2, 0.5), line()
-    assert [turns.admit(other, size, 6, 0.5) for size in (MB, 1000)] == [False, True]
-    assert turns.admit(one, MB, 6, 0.5)
-    assert turns.admit(other, MB, 12, 0.5)
-    assert not turns.admit(line(), MB, 12, 0.5)  # although that upload has not begun yet
+    (gate, one), other = uploading(2 * MB, MB // 2, 0.5), line()
+    assert [gate.admit(other, size, 6, 0.5) for size in (MB, 1000)] == [False, True]
+    assert gate.admit(one, MB, 6, 0.5)
+    assert gate.admit(other, MB, 12, 0.5)
+    assert not gate.admit(line(), MB, 12, 0.5)  # although that upload has not begun yet
 
 
 @pytest.mark.parametrize(("now", "admitted"), [(1.5, [True, False]), (2.5, [True, True])])
 def test_a_slow_link_is_forgotten_after_a_calm_second(now, admitted):
-    turns, _slow = uploading(MB, MB, 1)
-    assert [turns.admit(link, MB, 2, now) for link in [line(), line()]] == admitted
+    gate, _slow = uploading(MB, MB, 1)
+    assert [gate.admit(link, MB, 2, now) for link in [line(), line()]] == admitted
 
 
 def test_a_fast_link_carries_more_uploads_together():
-    turns, _fast = uploading(100 * MB, 60 * MB, 0.5)
-    assert turns.admit(line(), MB, 6, 0.5)
+    gate, _fast = uploading(100 * MB, 60 * MB, 0.5)
+    assert gate.admit(line(), MB, 6, 0.5)
 
 
 @pytest.mark.parametrize(
@@ -302,10 +302,10 @@ def test_a_fast_link_carries_more_uploads_together():
 )
 def test_a_node_that_answers_as_usual_does_not_wait_for_a_slow_upload(answers, unsent, passes):
     now, other = max(answers) + 0.2, line()
-    turns, _slow = uploading(MB, 1000, now)
+    gate, _slow = uploading(MB, 1000, now)
     for asked_at, seconds in answers.items():
         answer(other, asked_at, seconds, unsent)
-    assert turns.admit(other, MB, 6, now) == passes
+    assert gate.admit(other, MB, 6, now) == passes
 
 
 def test_the_offer_for_a_waiting_upload_or_a_probe_is_declined():

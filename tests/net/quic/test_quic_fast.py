@@ -474,7 +474,7 @@ def _private_names() -> dict[str, str]:
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.Attribute) and node.attr.startswith("_") and not node.attr.startswith("__"):
                 used.setdefault(node.attr, path.name)
-    own = {"_table", "_established", "_unsent", "_number", "_owes_waiting", "_turn_of_waiting", "_lost", "_islands"}
+    own = {"_table", "_established", "_unsent", "_number", "_owes_waiting", "_starts_with_waiting", "_lost", "_islands"}
     own |= {"_keys", "_pulled", "_route", "_takes_early", "_resets", "_handler"}
     ours = (*Engine.__mro__, PacketKeys, Recovery, RenewableKeys, StreamReceiver, StreamSender)
     own |= {name for cls in ours if cls.__module__.startswith("rpcnet") for name in vars(cls)}

@@ -62,8 +62,8 @@ class StreamTable(dict[int, QuicStream]):
     into the packet. Two flags keep the streams in ``waiting`` from starving:
 
     1. In one packet, :meth:`next_stream` lets a fresh stream overtake a waiting stream, and sets ``_owes_waiting``.
-    2. For the next packet, :meth:`begin_packet` moves that debt to ``_turn_of_waiting``.
-    3. :meth:`next_stream` then returns a waiting stream first, and clears ``_turn_of_waiting``.
+    2. For the next packet, :meth:`begin_packet` moves that debt to ``_starts_with_waiting``.
+    3. :meth:`next_stream` then returns a waiting stream first, and clears ``_starts_with_waiting``.
 
     So under a constant flow of small writes, at least every second packet starts with a waiting stream.
     """
@@ -88,7 +88,7 @@ class StreamTable(dict[int, QuicStream]):
         """Streams that have ended in both directions since the last check."""
         self._owes_waiting = False
         """Whether the next packet must start with a waiting stream."""
-        self._turn_of_waiting = False
+        self._starts_with_waiting = False
         """Whether the current packet must start with a waiting stream."""
 
     def __setitem__(self, stream_id: int, stream: QuicStream) -> None:
@@ -151,7 +151,7 @@ class StreamTable(dict[int, QuicStream]):
 
     def begin_packet(self) -> int:
         """Start a new packet and return the number of queued streams."""
-        self._turn_of_waiting = self._owes_waiting
+        self._starts_with_waiting = self._owes_waiting
         self._owes_waiting = False
         return len(self.fresh) + len(self.waiting)
 
@@ -160,8 +160,8 @@ class StreamTable(dict[int, QuicStream]):
 
         If the stream still has output afterwards, the caller must append it to ``waiting``.
         """
-        if not self.fresh or (self._turn_of_waiting and self.waiting):
-            self._turn_of_waiting = False
+        if not self.fresh or (self._starts_with_waiting and self.waiting):
+            self._starts_with_waiting = False
             return self.waiting.popleft()
         if self.waiting:
             self._owes_waiting = True
