@@ -62,7 +62,7 @@ Affinity: TypeAlias = tuple[int, int]
 """The hash of a call's key, and how crowded the key's worker must be before the call goes to another one
 (``affinity.py``). Any 16-bit numbers are valid.
 
-The hash is called the key's *slot*. That is unrelated to the slots of a method, which limit its concurrent calls.
+The hash is called the key's *bucket*.
 """
 
 
@@ -229,9 +229,9 @@ def split_metadata(body: bytes | bytearray | ReceivedParts) -> tuple[bytes, byte
     return metadata, cast(bytes, body)
 
 
-def join_key(slot: int, spill_over: int, metadata: bytes, arguments: bytes | Parts) -> bytes:
+def join_key(bucket: int, spill_over: int, metadata: bytes, arguments: bytes | Parts) -> bytes:
     """Return the body of CALL_WITH_KEY: like CALL_WITH_METADATA, but with the two numbers before the metadata."""
-    return join_metadata(_AFFINITY.pack(slot, spill_over) + metadata, arguments)
+    return join_metadata(_AFFINITY.pack(bucket, spill_over) + metadata, arguments)
 
 
 def split_key(metadata: bytes) -> tuple[Affinity, bytes]:
