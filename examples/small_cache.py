@@ -1,7 +1,8 @@
 """A peer-to-peer cache in one file. Every node stores a part of the entries, and can read and write all of them.
 
 Each key belongs to two nodes, its *replicas*. Every node computes the replicas from its own registry, so nobody has to
-ask where a key is. When a node joins or disappears, the other nodes copy their entries to the new replicas.
+ask where a key is. When a node joins or disappears, the other nodes copy their entries to the new replicas. A node also
+passes on each entry that it receives, because the writer may not have reached both replicas.
 
 The cache does not guarantee that a read sees the latest write. A read can miss a write while entries are moving, and
 during a network partition. Of two writes, the write with the later wall clock wins. An entry is lost if both replicas
@@ -22,6 +23,8 @@ MAX_ENTRIES = 10_000
 """How many entries a node stores. Beyond that, it evicts the entry that it has had for the longest time."""
 CALL_TIMEOUT = 1.0
 """The seconds after which an operation continues without a silent replica."""
+REPAIR_INTERVAL = 5.0
+"""The seconds between two attempts to copy an entry to its replicas."""
 
 
 @dataclass(frozen=True, order=True)
@@ -38,15 +41,19 @@ class Shard:
 
     def __init__(self) -> None:
         self.entries: dict[str, Entry] = {}
+        self.unconfirmed: set[str] = set()
+        """The keys whose entries a replica may lack."""
 
     @rpcnet.rpc(idempotent=True)
     async def exchange(self, key: str, offered: Entry | None) -> Entry | None:
         """Store the offered entry unless this node has a later one, and return the entry that this node has now."""
-        if offered is not None:
-            self.entries[key] = max(offered, self.entries.get(key, offered))
+        if offered is not None and (key not in self.entries or offered > self.entries[key]):
+            self.entries[key] = offered
+            self.unconfirmed.add(key)
         if len(self.entries) > MAX_ENTRIES:
             oldest_key = next(iter(self.entries))
             del self.entries[oldest_key]
+            self.unconfirmed.discard(oldest_key)
         return self.entries.get(key)
 
 
@@ -77,11 +84,23 @@ class Cache:
         return max(entries).value if entries else None
 
     async def rebalance(self) -> None:
-        """Copy this node's entries to their replicas after each change of the cluster. This runs until cancelled."""
+        """Copy this node's entries to the replicas that may lack them. This runs until cancelled."""
         async with self.node.events() as events:
-            async for _ in events:
-                for key, entry in list(self.shard.entries.items()):
-                    await self._ask_replicas(key, entry)
+            while True:
+                with trio.move_on_after(REPAIR_INTERVAL):
+                    if await anext(events, None) is None:
+                        return  # The node has ended.
+                    self.shard.unconfirmed.update(self.shard.entries)  # Any key may have new replicas now.
+                for key in sorted(self.shard.unconfirmed):
+                    await self._confirm(key)
+
+    async def _confirm(self, key: str) -> None:
+        """Offer this node's entry to its replicas. If a replica does not respond, the key stays unconfirmed."""
+        entry = self.shard.entries.get(key)
+        responses = await self._ask_replicas(key, entry)
+        is_unchanged = self.shard.entries.get(key) == entry
+        if is_unchanged and len(responses) == len(self.replicas(key)):
+            self.shard.unconfirmed.discard(key)
 
     async def _ask_replicas(self, key: str, offered: Entry | None) -> list[Entry | None]:
         """Call the replicas of a key concurrently, and return the responses that arrive in time."""
