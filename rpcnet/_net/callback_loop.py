@@ -196,8 +196,7 @@ class CallbackLoop:
             return False
         self._token = trio.lowlevel.current_trio_token()
         # If code outside an iteration gives Trio work, as by waking a task, Trio calls `_request_iteration`. `on_close`
-        # is for a loop that outlives the run, and must stop watching Trio's descriptor. This loop never waits after the
-        # run.
+        # is for a loop that outlives the run, and must stop watching Trio's descriptor. This loop ends with the run.
         self._guest.report_to(self._request_iteration, on_close=lambda: None)
         # Trio has a pair of sockets to interrupt its own wait, but here it never waits. Closing the pair saves two
         # descriptors per run. That adds up if many threads each have a blocking client, which has a run of its own.

@@ -1,4 +1,4 @@
-"""The loop of callbacks saves the turns of Trio, and a program cannot tell it from `trio.run`."""
+"""The loop of callbacks saves the iterations of Trio, and a program cannot tell it from `trio.run`."""
 
 import asyncio
 import contextvars

@@ -217,7 +217,7 @@ class _Rotation:
     """The position of :class:`RoundRobin` in one set of candidates."""
 
     turn: int
-    """The index of the next worker; negative before the first call."""
+    """The index of the next worker; negative before the first call. A pickled ``RoundRobin`` contains this name."""
 
 
 class RoundRobin:

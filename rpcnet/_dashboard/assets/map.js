@@ -183,8 +183,8 @@ export class MemberMap {
     context.strokeStyle = this.colours.failed;
     context.lineWidth = 1.5;
     context.beginPath();
-    for (let along = 0, turn = 0; along <= length; along += 13, turn += 1) {
-      const aside = at + [-5, 4, -2, 6][turn % 4];
+    for (let along = 0, corner = 0; along <= length; along += 13, corner += 1) {
+      const aside = at + [-5, 4, -2, 6][corner % 4];
       context.lineTo(isWide ? aside : along, isWide ? along : aside);
     }
     context.stroke();
