@@ -38,9 +38,9 @@ def replay(name: str) -> None:
 
 
 def record(name: str) -> None:
-    """Search for a new seed, unless the recorded seed still reveals the bug."""
-    seed = found_seeds().get(name)
-    if seed is None or finding(BUGGY[name], seed) is None:
+    """Search for a seed if the bug is new, or if its recorded seed no longer reveals it."""
+    seeds = found_seeds()
+    if name not in seeds or (seeds[name] is not None and finding(BUGGY[name], seeds[name]) is None):
         measure(name)
 
 
