@@ -4,15 +4,16 @@ A process manager only restarts a process that has ended. But Python waits forev
 steps of the exit have limits. The server first has its *drain timeout* to finish its running calls. All limits count
 from the *base time*, which is 17 seconds after that timeout. Each step must be over by::
 
-    1. the command stops its server, and closes its event loop   no limit; reported at base + 1
+    1. the command stops its server, and closes its event loop   base + 1; no limit while it may be saving data
     2. Python waits for threads and executors                    base
     3. the exit handlers run                                     no limit in the main thread; base + 2 otherwise
     4. open files are flushed                                    base + 2.7
     5. Python frees its objects, and libraries clean up          base + 3
 
-Step 1 has timeouts of its own, so it usually ends long before the base time. It is only late if the event loop is
-blocked, or if asyncio waits for a function in ``to_thread``. That code may be saving a service's data, and a late exit
-is better than lost data. So a slow step 1 postpones the base time, until a second after its end.
+Step 1 has timeouts of its own, so it usually ends long before the base time. It is late if the event loop is blocked,
+or if asyncio waits for a function in ``to_thread``. That code may be saving a service's data, and a late exit is better
+than lost data. So the process waits for that code, and postpones the base time until a second after step 1. It does not
+wait for an asyncio task that merely survives its cancellation, nor for anything in a command that has no services.
 
 The main thread takes these steps as in any program. If it misses a limit, a thread called the *watcher* takes over: it
 reports what is late, takes the steps 3 and 4 that remain, kills the children of ``multiprocessing``, and skips step 5.
@@ -24,7 +25,8 @@ The timeline of the countdown:
 
 * ``start`` sets the base time and starts the watcher.
 * ``_note_returned`` ends step 1, and sends the base time to the watcher. It also starts a timer of ``faulthandler``,
-  which ends the process at the limit of step 5 even if the watcher cannot get the GIL.
+  which ends the process at the limit of step 5 even if the watcher cannot get the GIL. In a command without services,
+  that timer already runs from ``start`` on.
 * ``_claim_exit_handlers`` begins step 3. It pauses the countdown, and cancels the timer of ``faulthandler``.
 * ``_resume_countdown`` ends step 3. It postpones the base time by the length of the pause, and sends the new time to
   the watcher. Except on Windows, it also schedules a SIGALRM for just after the limit of step 5.
@@ -34,8 +36,7 @@ The rules of this file:
 * A signal or ``rpcnet leave`` starts the countdown. For a signal, that happens in the signal handler, because the event
   loop may be blocked. If the server ends with an error instead, the countdown starts when the server has stopped, and
   includes no drain timeout.
-* A command without services, such as the relay, does not wait in step 1 for a log that nobody reads.
-* If the jobs of an executor are cut off, work is lost, so the exit code is not 0. Other threads may simply be idle.
+* If step 1 or the jobs of an executor are cut off, work is lost, so the exit code is not 0. Other threads may be idle.
 * A process that exits in time is not affected. Neither is a program that goes on after the command has returned, such
   as a test runner or a debugger.
 * The watcher waits without a limit only in step 1 and during the pause. It gives each action that can block to a
@@ -60,18 +61,22 @@ from time import monotonic, sleep
 from types import FrameType
 from typing import Any
 
-from .exiting import flush_files, flush_files_at_exit, has_room, run_exit_handlers
+from .exiting import flush_files, flush_files_at_exit, run_exit_handlers
 
 _THREAD_SECONDS = 17.0
 """Seconds from the end of the drain timeout to the base time, which is the usual limit of step 2."""
 # The other limits, in seconds after the base time.
-_NOTICE_AFTER = 1.0  # step 1, which is only reported
+_COMMAND_AFTER = 1.0  # step 1
 _EXIT_HANDLERS_AFTER = 2.0  # step 3
 _FLUSH_AFTER = 2.7  # step 4
 _DEADLINE_AFTER = 3.0  # step 5
 
 _LEAST_THREAD_SECONDS = 1.0
 """How long step 2 gets after a slow step 1, so that the idle threads of an executor can end."""
+_CHECK_INTERVAL = 1.0
+"""Seconds between two checks whether a late step 1 may still be saving data."""
+_IDLE_SECONDS = 0.2
+"""How soon an event loop must answer if it is not blocked, and for how long it must then stay idle."""
 _REPORT_SECONDS = 0.2
 """How long the watcher waits for its report to be written, since stderr may be a full pipe."""
 _ALARM_DELAY = 0.2
@@ -118,8 +123,10 @@ class ExitLimit:
         self._code: int | None = None
         """The exit code; None until the server has stopped."""
         self._has_services = True
-        self._awaits_executors = False
-        """Whether the command has returned, and the jobs of some executor may not have ended yet."""
+        self._call_in_loop: Callable[..., object] | None = None
+        """The ``call_soon_threadsafe`` of the command's asyncio loop, if it has one."""
+        self._has_work = True
+        """True until the command has returned, and the jobs of all executors have ended."""
         self._exit_handlers = threading.RLock()
         """The thread that acquires this lock runs the exit handlers. The lock is never released."""
         self._paused_at = 0.0
@@ -174,6 +181,13 @@ class ExitLimit:
             for number, handler in handlers.items():
                 signal.signal(number, handler)
 
+    def note_asyncio_loop(self) -> None:
+        """Remember the asyncio loop in which the command runs, if there is one."""
+        asyncio = sys.modules.get("asyncio")
+        if asyncio is not None:
+            with suppress(RuntimeError):  # Only Trio is running.
+                self._call_in_loop = asyncio.get_running_loop().call_soon_threadsafe
+
     def note_stopped(self, code: int) -> None:
         """Note that the server has stopped, and with which code the process should exit."""
         self._code = code
@@ -189,10 +203,12 @@ class ExitLimit:
         # `_thread`, whose start takes no lock that the code interrupted by the signal may hold.
         with suppress(RuntimeError, OSError):  # The process has run out of threads or descriptors.
             notice = _Action(self._report_waiting)
-            report = _Action(_report_exit)
+            report = _Action(self._report_exit)
             exit_handlers = _Action(_run_late_exit_handlers)
             flush = _Action(flush_files)
             _thread.start_new_thread(self._watch, (base, notice, report, exit_handlers, flush))
+        if not self._has_services:
+            _start_last_timer(base)
 
     def _note_returned(self) -> None:
         """End step 1, and begin to enforce the limits."""
@@ -200,20 +216,17 @@ class ExitLimit:
             return
         # Executors wait for their jobs in these hooks, which Python calls in reverse order before it joins the threads.
         hooks = getattr(threading, "_threading_atexits", None)
-        if hooks is not None:
-            self._awaits_executors = True
+        if hooks is None:
+            self._note_executors_ended()
+        else:
             hooks.insert(0, self._note_executors_ended)
         base = max(self._limit, monotonic() + _LEAST_THREAD_SECONDS)
         self._limit = base
-        with suppress(RuntimeError, OSError):  # The process has run out of threads or descriptors.
-            # The watcher cannot run while an extension holds the GIL, but this timer can. It exits with 1. Its stacks
-            # are discarded, because writing them to a full pipe would block it.
-            nowhere = os.open(os.devnull, os.O_WRONLY)
-            faulthandler.dump_traceback_later(_seconds_until(base + _DEADLINE_AFTER), exit=True, file=nowhere)
+        _start_last_timer(base)
         self._postponed_limits.put(base)
 
     def _note_executors_ended(self) -> None:
-        self._awaits_executors = False
+        self._has_work = False
 
     def _claim_exit_handlers(self) -> None:
         """Run as the first exit handler, and pause the countdown.
@@ -246,7 +259,9 @@ class ExitLimit:
     def _watch(self, base: float, notice: _Action, report: _Action, exit_handlers: _Action, flush: _Action) -> None:
         """Run the watcher. If the process exits in time, this thread ends with it while it is still waiting."""
         postponed = self._wait_for_command(base, notice)
-        if postponed is not None:
+        if postponed is None:
+            base = max(base, monotonic() - _COMMAND_AFTER)  # The remaining steps keep their time.
+        else:
             base = postponed
             sleep(_seconds_until(base))  # step 2
             if _program_goes_on():
@@ -255,7 +270,7 @@ class ExitLimit:
                 self._limit = None
                 return
         code = 1 if self._code is None else self._code
-        if code == 0 and self._awaits_executors:
+        if code == 0 and self._has_work:
             code = 1
         if self._exit_handlers.acquire(blocking=False):
             # The main thread has not reached the exit handlers, so it is late.
@@ -277,13 +292,37 @@ class ExitLimit:
     def _wait_for_command(self, base: float, notice: _Action) -> float | None:
         """Wait for the end of step 1, and return the new base time. Return None to give up on that step."""
         with suppress(Empty):
-            return self._postponed_limits.get(timeout=_seconds_until(base + _NOTICE_AFTER))
-        log = sys.__stderr__
-        is_log_full = log is not None and not has_room(log, until=monotonic() + _REPORT_SECONDS)
-        if is_log_full and not self._has_services:
+            return self._postponed_limits.get(timeout=_seconds_until(base + _COMMAND_AFTER))
+        if not self._may_be_saving():
             return None
         notice.run(until=monotonic() + _REPORT_SECONDS)
-        return self._postponed_limits.get()
+        while True:
+            with suppress(Empty):
+                return self._postponed_limits.get(timeout=_CHECK_INTERVAL)
+            if not self._may_be_saving():
+                return None
+
+    def _may_be_saving(self) -> bool:
+        """Return whether a late step 1 may be saving the data of a service."""
+        if not self._has_services:
+            return False
+        is_server_stopping = self._code is None
+        if is_server_stopping or not self._is_idle():
+            return True
+        sleep(_IDLE_SECONDS)  # The first check may have come between two parts of the work, or just at its end.
+        return not self._is_idle()
+
+    def _is_idle(self) -> bool:
+        """Return whether the asyncio loop runs without being blocked, and no thread of an executor runs a job."""
+        if self._call_in_loop is None or _busy_executor_threads():
+            return False
+        answers: SimpleQueue[None] = SimpleQueue()
+        try:
+            self._call_in_loop(answers.put, None)
+            answers.get(timeout=_IDLE_SECONDS)
+        except (Empty, RuntimeError):  # RuntimeError says that the loop is closed, so step 1 is about to end.
+            return False
+        return True
 
     def _report_waiting(self) -> None:
         """Write to stderr what step 1 is waiting for."""
@@ -292,6 +331,20 @@ class ExitLimit:
         if self._code is not None and (busy := _busy_executor_threads()):
             text = ", ".join(f"the thread {thread.name} in {_place_of(thread)}" for thread in busy)
         _say(f"the exit is late, and still waits for {text}")
+
+    def _report_exit(self) -> None:
+        """Write to stderr what the watcher is about to cut off."""
+        place = _place_of(threading.main_thread())
+        if self._code is None:
+            text = f"the server has not stopped in time. The main thread is in {place}"
+        elif names := _awaited_threads():
+            text = (
+                f"these threads still run: {', '.join(names)}. "
+                "Stop them, or close their connections, in the service's __exit__ or __aexit__"
+            )
+        else:
+            text = f"the main thread is still in {place}"
+        _say(f"exiting although {text}")
 
 
 exit_limit = ExitLimit()
@@ -337,15 +390,13 @@ def _children() -> list[Any]:
     return [] if multiprocessing is None else multiprocessing.active_children()
 
 
-def _report_exit() -> None:
-    """Write to stderr what the watcher is about to cut off."""
-    if names := _awaited_threads():
-        _say(
-            f"exiting although these threads still run: {', '.join(names)}. "
-            "Stop them, or close their connections, in the service's __exit__ or __aexit__"
-        )
-    else:
-        _say(f"exiting although the main thread is still in {_place_of(threading.main_thread())}")
+def _start_last_timer(base: float) -> None:
+    """Let ``faulthandler`` end the process with code 1 at the limit of step 5. This replaces an earlier timer."""
+    with suppress(RuntimeError, OSError):  # The process has run out of threads or descriptors.
+        # The watcher cannot run while an extension holds the GIL, but this timer can. Its stacks are discarded, because
+        # writing them to a full pipe would block it.
+        nowhere = os.open(os.devnull, os.O_WRONLY)
+        faulthandler.dump_traceback_later(_seconds_until(base + _DEADLINE_AFTER), exit=True, file=nowhere)
 
 
 def _say(text: str) -> None:
@@ -369,7 +420,7 @@ def _executor_threads() -> list[threading.Thread]:
 
 
 def _busy_executor_threads() -> list[threading.Thread]:
-    """Return the threads of executors that run a job, for a message. An idle thread waits in ``_worker``."""
+    """Return the threads of executors that run a job. An idle thread waits in ``_worker``."""
     frames = {thread: _frame_of(thread) for thread in _executor_threads()}
     return [thread for thread, frame in frames.items() if frame is not None and frame.f_code.co_name != "_worker"]
 

@@ -95,7 +95,7 @@ def _flush(files: Iterable[IO[Any]]) -> None:
     _flush_each(on_disk)
     until = monotonic() + _READER_SECONDS
     # A thread that is stuck in a write to a full pipe or socket holds the lock of its file, perhaps forever.
-    _flush_each(file for file in with_reader if has_room(file, until))
+    _flush_each(file for file in with_reader if _has_room(file, until))
 
 
 def _flush_each(files: Iterable[IO[Any]]) -> None:
@@ -104,7 +104,7 @@ def _flush_each(files: Iterable[IO[Any]]) -> None:
             file.flush()
 
 
-def has_room(file: IO[Any], until: float) -> bool:
+def _has_room(file: IO[Any], until: float) -> bool:
     """Wait until a pipe, a socket or a device accepts data. Return False if it has not done so at ``until``."""
     if sys.platform == "win32":  # It cannot poll a pipe.
         return True

@@ -334,6 +334,7 @@ async def _serve_and_note_end(serve: Callable[[], Awaitable[int]]) -> int:
     This happens inside the event loop, because asyncio waits for its threads before it closes, which may take forever.
     The exit limit then reports these threads.
     """
+    exit_limit.note_asyncio_loop()
     code = 1  # The exit limit gets this code if `serve` is cancelled or interrupted.
     try:
         code = await serve()

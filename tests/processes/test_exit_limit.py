@@ -177,6 +177,48 @@ async def test_a_checkpoint_may_outlast_the_deadline_but_a_thread_may_not(save, 
     assert (tmp_path / "audit.txt").read_text("utf-8") == "started, saved, ended"
 
 
+LEAVES_A_TASK = """
+def checkpoint():
+    while not os.path.exists("go on"):
+        time.sleep(0.01)
+    audit.write(", saved")
+
+async def poll():
+    try:
+        await asyncio.Event().wait()
+    except asyncio.CancelledError:
+        SAVE
+    await asyncio.Event().wait()
+
+@rpcnet.service(asyncio=True)
+class Shop:
+    @rpcnet.rpc
+    async def work(self) -> int:
+        self.polling = asyncio.create_task(poll())
+        return 0
+"""
+
+
+async def test_a_task_that_survives_its_cancellation_does_not_keep_the_process(tmp_path):
+    source = NO_TIME_AFTER_THE_DRAIN + LEAVES_A_TASK.replace("SAVE", "pass")
+    code, output = await work_and_stop(source, tmp_path, "--drain-timeout=1")
+    assert (code, LATE in output) == (1, True)
+    assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"
+
+
+@pytest.mark.parametrize("save", ["await asyncio.to_thread(checkpoint)", "checkpoint()"])
+async def test_a_cancelled_task_may_save_a_checkpoint_before_it_is_cut_off(save, tmp_path):
+    (tmp_path / "shop.py").write_text(SHOP + NO_TIME_AFTER_THE_DRAIN + LEAVES_A_TASK.replace("SAVE", save), "utf-8")
+    async with command(*RUN, "shop:Shop", "--drain-timeout=1", directory=tmp_path) as (process, output):
+        async with connected(process, output) as connection:
+            await connection.stub(Shop).work()
+        process.terminate()
+        await until(lambda: WAITS in output())
+        (tmp_path / "go on").touch()
+        assert await process.wait() == 1
+    assert (tmp_path / "audit.txt").read_text("utf-8") == "started, saved, ended"
+
+
 async def test_a_second_signal_ends_the_wait_for_a_checkpoint(tmp_path):
     source = SAVES_A_CHECKPOINT.replace("SAVE", "await asyncio.to_thread(checkpoint)")
     (tmp_path / "shop.py").write_text(SHOP + NO_TIME_AFTER_THE_DRAIN + source, "utf-8")
@@ -477,6 +519,31 @@ async def test_a_command_ends_although_nobody_reads_its_log(words):
                 process.kill()
                 with trio.CancelScope(shield=True):
                     await process.wait()
+
+
+BLOCKS_ON_A_SIGNAL = f"""{NO_TIME_AFTER_THE_DRAIN}
+import ctypes, signal, time
+import rpcnet.__main__
+
+def block(*_):
+    # This runs in the thread of the event loop, as a middleware does.
+    signal.raise_signal(signal.SIGTERM)
+    BLOCK
+
+signal.signal(signal.SIGUSR1, block)
+rpcnet.__main__.main()
+"""
+
+
+@pytest.mark.parametrize("block", ["time.sleep(600)", "ctypes.PyDLL(None).sleep(600)"], ids=["python", "gil"])
+async def test_a_gateway_ends_although_its_loop_is_blocked(block, tmp_path):
+    async with rpcnet.Node("seed", bind="127.0.0.1:0") as seed:
+        words = f"gateway --seed {seed.address} --expose Shop --no-token --drain-timeout=1 --bind=127.0.0.1:0".split()
+        source = BLOCKS_ON_A_SIGNAL.replace("BLOCK", block)
+        async with command("-c", source, *words, directory=tmp_path) as (process, output):
+            await until(lambda: "http://" in output())
+            process.send_signal(signal.SIGUSR1)
+            assert await process.wait() == 1
 
 
 def unread_bytes(pipe):
