@@ -17,7 +17,7 @@ from _ports import free_address
 from examples.coordinator_workers.director import Director, Job, Outcome
 from examples.coordinator_workers.load import PATIENCE, Load
 from examples.coordinator_workers.worker import Primes
-from rpcnet.testing import Latency, SimulatedCluster, SimulatedNode, run
+from rpcnet.testing import Latency, SimulatedCluster, SimulatedNode, random_schedule, run
 
 DIRECTORS = ("10.0.0.1:7946", "10.0.0.2:7946")
 LOCAL = attrs.evolve(rpcnet.NodeConfig.local(), join="background")
@@ -117,6 +117,16 @@ def test_no_job_fails_while_nodes_crash_leave_and_join(rpcnet_seed: int) -> None
         await pool.goes_on()
 
     simulate(scenario, seed=rpcnet_seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(10))
+def test_no_job_fails_under_a_random_schedule(seed: int) -> None:
+    async def scenario(pool: Pool) -> None:
+        await pool.cluster.play(random_schedule(seed, nodes=4, seconds=20))
+        await pool.goes_on(jobs=3)
+
+    simulate(scenario, seed=seed, workers=2)
 
 
 @pytest.mark.slow

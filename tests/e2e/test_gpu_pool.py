@@ -16,7 +16,7 @@ from _ports import free_address
 from examples.gpu_pool.client import render
 from examples.gpu_pool.fractal import Picture, render_row
 from examples.gpu_pool.worker import Device, Row
-from rpcnet.testing import SimulatedCluster, SimulatedNode, run
+from rpcnet.testing import SimulatedCluster, SimulatedNode, random_schedule, run
 
 pytestmark = pytest.mark.medium
 
@@ -131,6 +131,20 @@ def test_another_worker_continues_the_job_of_a_lost_one(rpcnet_seed: int) -> Non
         assert sorted(job.workers) == ["n0", "n1"]
 
     simulate(scenario, seed=rpcnet_seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(10))
+def test_every_picture_is_whole_after_a_random_schedule(seed: int) -> None:
+    async def scenario(pool: Pool) -> None:
+        jobs = [pool.order(needs) for needs in ("gpu", "gpu=a100", "gpu=t4", "memory=80", "gpu")]
+        await pool.cluster.play(random_schedule(seed, nodes=3, seconds=20))
+        with trio.fail_after(60):
+            for job in jobs:
+                await job.ended.wait()
+                assert job.is_whole
+
+    simulate(scenario, seed=seed)
 
 
 @pytest.mark.slow

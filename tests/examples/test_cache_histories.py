@@ -24,6 +24,7 @@ from _caches import KEYS, Caches, Member, simulate
 
 import rpcnet
 from examples.p2p_cache.cache import Cache
+from rpcnet.testing import Bounce, Restart, SimulatedCluster, on_exit, random_schedule, run
 from test_released_api import ROOT, unpack_release
 
 pytestmark = pytest.mark.slow
@@ -118,12 +119,14 @@ class History:
             await cache.delete(key)
         operation.ended = trio.current_time()
 
-    async def check(self) -> None:
+    async def check(self, *, may_lose_writes: bool = False) -> None:
         """Check all keys so far, so that those of earlier faults must survive the later ones."""
         found, *others = [await member.cache.get_many(list(self.operations)) for member in self.caches.members]
         assert all(other == found for other in others)
         for key, operations in self.operations.items():
             writes = [write for write in operations if write.kind != "load" and write.ended < math.inf]
+            if may_lose_writes:
+                writes = []
             last_began = max((write.began for write in writes), default=-math.inf)
             allowed = [operation.value for operation in operations if operation.ended >= last_began]
             if not writes:
@@ -146,6 +149,42 @@ def play_history(seed: int, make=Cache) -> None:
 @pytest.mark.parametrize("seed", range(10))
 def test_the_last_write_wins_in_a_random_history(seed):
     play_history(seed)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_last_write_wins_after_a_random_schedule(seed):
+    names = "abcd"[: 3 + seed % 2]
+    schedule = random_schedule(seed, nodes=len(names), seconds=25)
+    config = rpcnet.NodeConfig.local()
+    seeds = [f"{name}:7946" for name in names]
+    running: dict[str, Cache] = {}
+
+    async def program(name: str) -> None:
+        cache = Cache()
+        async with rpcnet.Node(name, seeds=seeds, services=[cache], config=config) as node, cache.running(node):
+            running[name] = cache
+            on_exit(lambda: running.pop(name))
+            await trio.sleep_forever()
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        hosts = [await cluster.spawn(program, name, name=name) for name in names]
+        await cluster.converged()
+        async with trio.open_nursery() as nursery:
+            caches = Caches(cluster, nursery, Cache)
+            history = History(caches, seed)
+            nursery.start_soon(cluster.play, schedule)
+            for number in range(50):
+                for host in history.rng.sample(hosts, 2):
+                    if host.name in running:
+                        nursery.start_soon(history.run_client, Member(host, running[host.name]), f"key{number}")
+                await trio.sleep(0.5)
+        await cluster.converged(within=60)
+        await trio.sleep(30)  # the longest time between two deliveries of a hint
+        caches.members = [Member(host, running[host.name]) for host in hosts]
+        # The next crash comes before the entries have been moved, so it can take their last copy.
+        await history.check(may_lose_writes=any(isinstance(fault, Bounce | Restart) for fault in schedule.faults))
+
+    run(scenario, seed=seed, strict=True)
 
 
 def test_a_random_history_finds_the_superseded_values_of_an_older_cache(older_cache):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from contextlib import suppress
+from unittest import mock
 
 import attrs
 import pytest
@@ -13,7 +14,7 @@ import rpcnet
 from examples.hierarchy.election import Election, are_enough, first_of
 from examples.hierarchy.member import Settings, serve
 from examples.hierarchy.routing import Report, Router
-from rpcnet.testing import SimulatedCluster, SimulatedNode, run
+from rpcnet.testing import SimulatedCluster, SimulatedNode, random_schedule, run
 
 
 class Watched(Election):
@@ -115,6 +116,43 @@ def test_faults_never_lead_to_a_second_leader(rpcnet_seed: int) -> None:
             nursery.cancel_scope.cancel()
 
     run(scenario, seed=rpcnet_seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(10))
+def test_a_region_has_at_most_one_leader_and_is_reachable_after_a_random_schedule(seed: int) -> None:
+    regions = {"east": ("e1", "e2", "e3"), "west": ("w1",)}
+
+    def settings(region: str, name: str) -> Settings:
+        return Settings(
+            region=region,
+            name=name,
+            bind=f"{name}:7946",
+            seeds=tuple(f"{seed_name}:7946" for seed_name in regions[region]),
+            bind_abroad=f"{name}:7947",
+            seeds_abroad=tuple(f"{seed_name}:7947" for names in regions.values() for seed_name in names),
+            quorum=len(regions[region]) // 2 + 1,
+        )
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        async with trio.open_nursery() as nursery:
+            office = Office(cluster, nursery)
+            with mock.patch("examples.hierarchy.member.Election", side_effect=lambda: office._part("")[0]):
+                east = [await cluster.spawn(serve, settings("east", name), name=name) for name in regions["east"]]
+                with mock.patch("examples.hierarchy.member.Election", Election):
+                    west = await cluster.spawn(serve, settings("west", "w1"), name="w1")
+                    await cluster.converged()
+                await trio.sleep(10)  # for the first election
+                await cluster.play(random_schedule(seed, nodes=3, seconds=40))
+                await cluster.converged(within=60)
+            assert (await west.node.stub(Router, timeout=60).ask("east")).region == "east"
+            assert (await east[0].node.stub(Router, timeout=60).ask("west")).region == "west"
+            await trio.sleep(20)
+            for host in east:
+                leaders = [leader.id for leader in host.node.registry.where("leader")]
+                assert leaders == [first_of(host.node.registry.nodes())]
+
+    run(scenario, seed=seed)
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ import trio
 import rpcnet
 import rpcnet.ext.asyncio
 from _stepping import run_program
-from rpcnet.testing import SimulatedCluster
+from rpcnet.testing import SimulatedCluster, random_schedule, run
 
 pytest.importorskip("PIL", reason="needs Pillow, from the extra 'media'")
 
@@ -86,6 +86,31 @@ async def test_no_preview_is_lost_while_workers_are_killed_added_and_upgraded(
     check_previews(photos, previews)
     last_line = capsys.readouterr().out.splitlines()[-1]
     assert re.fullmatch(r"40 of 40 photos: \d+ by n0, \d+ by n1, \d+ by n2, \d+ by n3 \(new\)", last_line)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(10))
+def test_no_preview_is_lost_under_a_random_schedule(seed: int, tmp_path: Path) -> None:
+    draw_photos(tmp_path, 40, SIZE)
+    photos = sorted(tmp_path.iterdir())
+    previews = tmp_path / "previews"
+    previews.mkdir()
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        cluster.set_thread_time(2)  # so that the photos last as long as the faults
+        first, *_ = await cluster.start(3, services=lambda _: [Previews()], config=LOCAL)
+        retry = rpcnet.RetryPolicy(max_attempts=100)  # A dense schedule can crash three workers of the same photo.
+        async with (
+            rpcnet.connect_cluster([first.address], security=cluster.security, retry=retry) as client,
+            trio.open_nursery() as nursery,
+        ):
+            nursery.start_soon(cluster.play, random_schedule(seed, nodes=3, seconds=15))
+            make = client.stub(Previews, wait_for_worker=60).make
+            async with rpcnet.scatter(make, read(photos), ordered=False, return_errors=True) as results:
+                assert await save(results, previews, len(photos)) == 0
+
+    run(scenario, seed=seed)
+    check_previews(photos, previews)
 
 
 @pytest.mark.slow
