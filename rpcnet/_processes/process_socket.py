@@ -208,7 +208,7 @@ class ProcessSocket:
         """Return False: only credit limits a stream here."""
         return False
 
-    async def wait_for_turn(self) -> None:
+    async def wait_for_permit(self) -> None:
         """Return immediately, because the socket is never congested."""
 
     def flush(self) -> None:
@@ -252,7 +252,7 @@ class ProcessSocket:
         self.send(FrameKind.STATE, 0, message, 0, cbor2.dumps(argument, default=_encode_hidden))
 
     def write(self, _stream_id: int, data: bytes, /) -> None:
-        """Queue bytes; they are sent in the next turn of the scheduler, together with others."""
+        """Queue bytes; they are sent in the next iteration of the scheduler, together with others."""
         if not self._output:  # otherwise, sending is already due
             if self._host is None:
                 self._sender.unpark()

@@ -85,9 +85,9 @@ class StreamOwner(Protocol):
         """The smoothed round-trip time of the connection."""
 
     def is_congested(self) -> bool:
-        """Return whether a sender has to wait for its turn."""
+        """Return whether a sender has to wait for a permit."""
 
-    async def wait_for_turn(self) -> None:
+    async def wait_for_permit(self) -> None:
         """Wait until one value may be sent."""
 
     def write(self, stream_id: int, data: bytes, /) -> None:
@@ -198,12 +198,12 @@ class CallStream:
 
     # --- sending
 
-    def send_nowait(self, body: bytes, has_turn: bool = False) -> bool:  # noqa: FBT001, FBT002 - for speed
+    def send_nowait(self, body: bytes, has_permit: bool = False) -> bool:  # noqa: FBT001, FBT002 - for speed
         """Send a value if that is possible without waiting; return whether it was sent.
 
         Args:
             body: the encoded value.
-            has_turn: whether the sender has just waited for its turn on the connection.
+            has_permit: whether the sender has just waited for a permit on the connection.
 
         Raises:
             ResourceExhausted: the value is above the other side's limit.
@@ -213,7 +213,7 @@ class CallStream:
         if size > owner.message_limit:
             raise size_error("value", size, owner.message_limit, owner.peer_name)
         # The upper bound is a cheap test that usually suffices. Only above the watermark is the connection asked.
-        if self._link.buffered_at_most > self._watermark and not has_turn and owner.is_congested():
+        if self._link.buffered_at_most > self._watermark and not has_permit and owner.is_congested():
             return False
         if not self.may_send or not self._credit.spend(size):
             return False
@@ -229,15 +229,16 @@ class CallStream:
 
     async def send(self, body: bytes) -> bool:
         """Send a value when there is credit and room; return False if sending has ended. A checkpoint if it waits."""
-        has_turn = False
-        while not self.send_nowait(body, has_turn=has_turn):
+        has_permit = False
+        while not self.send_nowait(body, has_permit=has_permit):
             if not self.may_send:
                 return False
-            # Either the connection is congested, or this stream has no credit. If there is credit, wait for a turn on
-            # the connection; `has_turn` then lets the next attempt ignore the congestion. Otherwise, wait for `grant`.
-            has_turn = not self._credit.is_spent
-            if has_turn:
-                await self._owner.wait_for_turn()
+            # Either the connection is congested, or this stream has no credit. If there is credit, wait for a permit on
+            # the connection; `has_permit` then lets the next attempt ignore the congestion. Otherwise, wait for
+            # `grant`.
+            has_permit = not self._credit.is_spent
+            if has_permit:
+                await self._owner.wait_for_permit()
                 continue
             if self._sender is not None:
                 raise trio.BusyResourceError("another task is sending on this stream")

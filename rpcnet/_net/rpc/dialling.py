@@ -671,7 +671,8 @@ class Dialler:
         self._pump.note_dial(dialled.link.address)  # From now on, this address may report that it is starting.
         if not was_busy:
             if dialled.is_early:
-                # Unlike `flush`, this can wait a turn, so that HELLO and the first call go out with the first packet.
+                # Unlike `flush`, this can wait an iteration, so that HELLO and the first call go out with the first
+                # packet.
                 self._pump.finish()
             else:
                 self._pump.flush()
@@ -758,15 +759,15 @@ class Dialler:
         host, port = parse_address(key[0])
         spare: DialledSession | None = None
         with scope:
-            # `turn` selects among the IP addresses of a host name. The first handshake has used the number of failed
-            # dials for that, so counting on from there gives each spare the next address.
-            for turn in itertools.count(self.redialling.failures(key) + 1):
+            # `earlier_attempts` selects among the IP addresses of a host name. The first handshake has used the number
+            # of failed dials for that, so counting on from there gives each spare the next address.
+            for earlier_attempts in itertools.count(self.redialling.failures(key) + 1):
                 # The next spare starts after the interval, or as soon as the host name gets a new address.
                 with trio.move_on_after(SPARE_INTERVAL) as interval:
                     address = (await self._names.wait_moved(host, address[0]), port)
                 if interval.cancelled_caught:
                     with suppress(OSError):  # Without a new address, the previous address is tried again.
-                        address = await self._resolve(key, turn)
+                        address = await self._resolve(key, earlier_attempts)
                 # The steps above may have ended without noticing that the dial is over, and no spare may start then.
                 await trio.lowlevel.checkpoint_if_cancelled()
                 if first.is_answered or (spare is not None and spare.is_answered):
@@ -833,12 +834,12 @@ class Dialler:
                 self.redialling.failed(key, unknown, trio.current_time())
             raise unknown from error
 
-    async def _resolve(self, key: DialKey, turn: int, patience: float = 0.0) -> Address:
-        """Return the address for a handshake after ``turn`` failed handshakes, or raise ``OSError``."""
+    async def _resolve(self, key: DialKey, earlier_attempts: int, patience: float = 0.0) -> Address:
+        """Return the address for a handshake after ``earlier_attempts`` failed handshakes, or raise ``OSError``."""
         host, port = parse_address(key[0])
         if trio.current_time() < self._routed_until.get(host, 0.0):  # `host` is an IP address that was just checked.
             return host, port
-        ip = await self._names.resolve(host, turn, patience)
+        ip = await self._names.resolve(host, earlier_attempts, patience)
         self._names.check_route(ip)
         self._routed_until[ip] = trio.current_time() + _ROUTE_SECONDS
         return ip, port

@@ -36,14 +36,14 @@ class LongBodies:
         watermark: the unacknowledged bytes on the connection above which nothing more is passed on.
     """
 
-    __slots__ = ("_had_turn", "_piece", "_waiting", "_watermark", "size")
+    __slots__ = ("_piece", "_waiting", "_watermark", "_went_last", "size")
 
     def __init__(self, watermark: int) -> None:
         self._watermark = watermark
         self._piece = min(_PIECE_BYTES, watermark // 4)
         self._waiting: dict[int, tuple[Iterator[bytes], int]] = {}
         """The remaining pieces and the full size of each message, by stream id, oldest first."""
-        self._had_turn = False
+        self._went_last = False
         """Whether the long messages got the room of the last acknowledgement, so that the other senders are next."""
         self.size: int = 0
         """The total size of the messages, including those that are partly passed on."""
@@ -80,17 +80,17 @@ class LongBodies:
         """
         # There are three cases:
         #
-        #     others wait    had the last turn    the long messages
+        #     others wait    went last            the long messages
         #     no             either               leave one piece of room, so that a short message need not wait
         #     yes            no                   use all the room
-        #     yes            yes                  skip this turn
+        #     yes            yes                  give way
         #
-        # A turn is only skipped while some bytes are unacknowledged. Otherwise there may be no further acknowledgement
+        # They only give way while some bytes are unacknowledged. Otherwise there may be no further acknowledgement
         # to call this method again.
-        if others_wait and self._had_turn and link.buffered_bytes:
-            self._had_turn = False
+        if others_wait and self._went_last and link.buffered_bytes:
+            self._went_last = False
             return
-        self._had_turn = True
+        self._went_last = True
         most_buffered = max(self._watermark, limit) - (0 if others_wait else self._piece)
         while self._waiting and link.buffered_bytes <= most_buffered:
             stream_id, (pieces, _) = next(iter(self._waiting.items()))

@@ -2,7 +2,7 @@
 
 QUIC buffers whatever it is given until the peer acknowledges it. Without a limit, a fast sender would fill the memory,
 and every other call would wait behind its data. So each session has a :class:`SendQueue`, in which the *senders* wait:
-the values of streaming calls, and large requests. A *turn* is the permission to send one value or request.
+the values of streaming calls, and large requests. A *permit* is the permission to send one value or request.
 
 The rules of this file:
 
@@ -12,7 +12,7 @@ The rules of this file:
 * Waiting senders take turns. Whenever acknowledgements make room, the first sender in line sends, even if a sender that
   did not have to wait has used the room meanwhile.
 * Streaming calls keep the connection at its limit for as long as they last, which would delay every new request. So
-  between two turns, requests may overtake the waiting senders, with up to a quarter of the watermark.
+  between two permits, requests may overtake the waiting senders, with up to a quarter of the watermark.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class SendQueue:
         self._calls = 0
         """How many of the waiting senders are requests. A request does not overtake another request."""
         self._overtaken = 0
-        """The bytes of the requests that have overtaken since the last turn."""
+        """The bytes of the requests that have overtaken since the last permit."""
         self._is_closed = False
 
     def __len__(self) -> int:
@@ -66,7 +66,7 @@ class SendQueue:
         if not self._waiting and not self.is_full(link):
             self._overtaken = 0
             return
-        # Overtake the waiting values of streaming calls, if the allowance since the last turn is not used up.
+        # Overtake the waiting values of streaming calls, if the allowance since the last permit is not used up.
         if not self._calls and self._overtaken + size <= self._watermark // 4:
             self._overtaken += size
             return
@@ -77,7 +77,7 @@ class SendQueue:
             self._calls -= 1
 
     async def wait(self, link: QuicLink) -> None:
-        """Wait for a turn, which must be used before the next checkpoint. A checkpoint only if it waits."""
+        """Wait for a permit, which must be used before the next checkpoint. A checkpoint only if it waits."""
         if self._is_closed or not (self._waiting or self.is_full(link)):
             return
         self._waiting += 1
@@ -96,7 +96,7 @@ class SendQueue:
         return not self._is_closed and self.is_full(link)
 
     def serve(self, link: QuicLink) -> None:
-        """Give the first sender its turn if there is room."""
+        """Give the first sender a permit if there is room."""
         if self._capacity and not self.is_full(link):
             self._capacity.unpark()
 

@@ -223,10 +223,10 @@ class Session(ABC):
         return self.link.engine.smoothed_rtt
 
     def is_congested(self) -> bool:
-        """Return whether the sender of a stream has to wait for its turn."""
+        """Return whether the sender of a stream has to wait for a permit."""
         return self.senders.is_full(self.link)
 
-    async def wait_for_turn(self) -> None:
+    async def wait_for_permit(self) -> None:
         """Wait until the sender of a stream may send one value."""
         await self.senders.wait(self.link)
 
@@ -617,7 +617,7 @@ class Session(ABC):
         """Cancel the peer's streams that have stalled for ``timeout`` seconds, before their first frame or within one.
 
         Nothing is cancelled while a frame grows on any stream of the connection: the peer sends long messages one after
-        another, so the other streams may simply be waiting for their turn.
+        another, so the other streams may simply be queued.
         """
         cutoff = trio.current_time() - timeout
         if self._link is None or self._link.frame_grew_at >= cutoff:

@@ -335,14 +335,14 @@ class HostNames(Lookups):
         """Record the addresses of an answer that the port can use."""
         super().remember(host, self._usable(found))
 
-    async def resolve(self, host: str, turn: int = 0, patience: float = 0.0) -> str:
+    async def resolve(self, host: str, earlier_attempts: int = 0, patience: float = 0.0) -> str:
         """Return an IP address of a host. A checkpoint.
 
         If ``host`` is an IP address, it is returned itself, with this machine's interface if it is link-local.
 
         Args:
             host: a name or an IP address.
-            turn: the number of earlier attempts. Each attempt gets the next address of the name.
+            earlier_attempts: the number of earlier attempts. Each attempt gets the next address of the name.
             patience: seconds to wait for DNS if the name has known addresses; see :meth:`addresses_of`.
 
         Raises:
@@ -352,7 +352,7 @@ class HostNames(Lookups):
             ips: Sequence[str] = self._usable(await self._environment.resolve(host))
         else:
             ips = await self.addresses_of(host, patience)
-        return ips[turn % len(ips)]
+        return ips[earlier_attempts % len(ips)]
 
     def check_route(self, ip: str) -> None:
         """Check whether datagrams can leave the port for an IP address, if the port can tell. Sends nothing.

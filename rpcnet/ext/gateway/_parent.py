@@ -198,9 +198,9 @@ class GatewayParent:
                 self._tasks.start_soon(self._follow_signals, signals)
                 self._tasks.start_soon(self._serve_and_drain)
                 # Each task here keeps one child running. The block ends when all children have ended for good.
-                async with trio.open_nursery() as slots:
+                async with trio.open_nursery() as nursery:
                     for index in range(self._count):
-                        slots.start_soon(self._keep_running, index, reap)
+                        nursery.start_soon(self._keep_running, index, reap)
                 self._tasks.cancel_scope.cancel()  # This also ends the countdown in `_serve_and_drain`.
         return self._exit_code
 

@@ -1,7 +1,7 @@
 """One HTTP connection of ``rpcnet gateway``: httptools parses its requests, and an ASGI application answers them.
 
 This is an asyncio protocol. The parser calls the methods ``on_url``, ``on_header`` and so on, which build a
-``_Request``. Each request runs in a task of its own, and pipelined requests wait for their turn. The *head* of a
+``_Request``. Each request runs in a task of its own, and pipelined requests wait in a queue. The *head* of a
 request or response is everything before its body::
 
     socket -> data_received -> read_on -> parser -> on_headers_complete, on_body -> _Request.receive -> application

@@ -38,7 +38,7 @@ class Owner:
     def is_congested(self) -> bool:
         return self.senders.is_full(self.link)
 
-    async def wait_for_turn(self) -> None:
+    async def wait_for_permit(self) -> None:
         await self.senders.wait(self.link)
 
     def write(self, stream_id: int, data: bytes) -> None:
