@@ -118,7 +118,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3)
     seeds = range(parser.parse_args().seeds)
     logging.disable(logging.WARNING)
-    print("| the node with the turn | no node runs it | two nodes run it |\n| --- | --- | --- |")
+    print("| the chosen node | no node runs it | two nodes run it |\n| --- | --- | --- |")
     for name, fault in FAULTS.items():
         columns = zip(*(measure(fault, seed) for seed in seeds), strict=True)
         cells = [f"{statistics.median(seconds):.1f} s ({max(seconds):.1f} s)" for seconds in columns]
