@@ -421,7 +421,8 @@ class RpcConfig:
     tracebacks: bool = attrs.field(default=False, validator=_is_bool)
     """Whether to send handler tracebacks to callers, and to request them. Both sides must enable it."""
     connect_timeout: float = attrs.field(default=5.0, validator=_between(0.05, 300))
-    """Seconds that a handshake may take, and that a call waits for a connection. Below 5, this includes DNS lookups."""
+    """Seconds that a handshake may take, and that a call waits for a connection. Below 5, this includes the first DNS
+    lookup."""
     idle_timeout: float = attrs.field(default=60.0, validator=_between(1, 3600))
     """Seconds after which a connection without traffic is closed. Calls in flight keep it open."""
     silence_timeout: float = attrs.field(default=10.0, validator=_between(0.2, 3600))
