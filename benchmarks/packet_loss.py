@@ -4,7 +4,7 @@ The server and the client are processes on two hosts in network namespaces. The 
 packet separately. Its devices have no offloads, which would make one decision cover several packets. TCP uses CUBIC, as
 rpcnet does. ``peers/loss_calls.py`` describes the two loads.
 
-It needs Linux, root, iproute2 and a C compiler. The defaults take about eight minutes. The result is a table in
+It needs Linux, root, iproute2 and a C compiler. The defaults take about five minutes. The result is a table in
 Markdown.
 """
 
@@ -99,7 +99,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--rtts", nargs="+", type=float, default=[0, 40], help="added to the round trip, in ms")
     parser.add_argument("--loss", type=float, default=1, help="percent of the packets, in each direction")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=10, help="of each round and candidate")
+    parser.add_argument("--seconds", type=float, default=5, help="of each round and candidate")
     parser.add_argument("--packets", action="store_true", help="add the packets that the client sees for each call")
     parser.add_argument("--against", type=Path, help="add the native engine of another checkout")
     return parser.parse_args()
