@@ -81,6 +81,11 @@ def test_equal_calls_are_folded_until_something_new_happens_to_their_server() ->
     ]
 
 
+def test_the_times_of_a_folded_call_are_those_of_its_first_call() -> None:
+    lines = lines_of("wrong", call(1, "Peer.beat()", takes=0.5), call(2, "Peer.beat()", takes=0.1))
+    assert lines[3:] == ["1.0000 b serves Peer.beat() for a -> None; ends at 1.5000; the first of 2 times until 2.0000"]
+
+
 def test_an_id_deep_inside_a_value_is_found_and_survives_shortening() -> None:
     def batch(first: int) -> str:
         return str([{"order_id": f"order-{number}"} for number in range(first, first + 30)])
@@ -233,6 +238,6 @@ def test_the_report_of_a_history_ends_at_its_violation() -> None:
         history.check(lambda state, _: (state, state), initial="fresh")
 
     report = report_of(scenario, NotLinearizable)
-    assert "4  calls of Store.read(number)" in report
+    assert re.search(r"Calls until 3\.\d+:\n +4  calls of Store.read\(number\)", report)
     assert "returns 'stale' from Store.read(3)" in report
     assert "Store.read(4)" not in report

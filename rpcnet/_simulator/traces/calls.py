@@ -155,7 +155,9 @@ class TracedCall:
         elif end is not None and answer.at - end.at >= _NOTABLE_SECONDS:
             remarks.append(f"{self.caller} gets it at {answer.at:.4f}")
         if self.repetitions:
-            remarks.append(f"{len(self.repetitions) + 1} times until {self.repetitions[-1].at:.4f}")
+            times = f"{len(self.repetitions) + 1} times until {self.repetitions[-1].at:.4f}"
+            # The repetitions are equal in their values, but not in the times that the other remarks give.
+            remarks.append(f"the first of {times}" if remarks else times)
         return remarks
 
 

@@ -80,7 +80,7 @@ def summary(
     until = "" if failed_at is None else f" until {failed_at:.4f}"
     legend = " (* has a value from the error)" if story.with_clues else ""
     heading = f"Selected from the trace{until}{legend}:"
-    return [*method_lines(story.all_calls, parameters or {}), heading, *story.lines()]
+    return [*method_lines(story.all_calls, parameters or {}, until), heading, *story.lines()]
 
 
 class _Story:

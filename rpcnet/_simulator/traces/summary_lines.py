@@ -53,8 +53,8 @@ def call_line(call: TracedCall, clues: Collection[str]) -> str:
     return str(attrs.evolve(entry, what="; ".join([text, *call.remarks()])))
 
 
-def method_lines(calls: Sequence[TracedCall], parameters: Mapping[str, Sequence[str]]) -> list[str]:
-    """Return a line for each method, with the names of its parameters and the number of its calls."""
+def method_lines(calls: Sequence[TracedCall], parameters: Mapping[str, Sequence[str]], until: str) -> list[str]:
+    """Return a line for each method, with its parameters and the number of its calls. ``until`` ends the heading."""
     counts = Counter(call.method for call in calls)
     failures = Counter(call.method for call in calls if call.failure)
     lines = []
@@ -64,7 +64,7 @@ def method_lines(calls: Sequence[TracedCall], parameters: Mapping[str, Sequence[
         lines.append(f"{count:10}  {'call ' if count == 1 else 'calls'} of {method}({names}){failed}")
     if len(counts) > _MAX_METHODS:
         lines.append(f"{'':10}  and calls of {len(counts) - _MAX_METHODS} more methods")
-    return ["Calls:", *lines] if lines else []
+    return [f"Calls{until}:", *lines] if lines else []
 
 
 def fault_lines(entries: Sequence[TraceEntry]) -> dict[int, Line]:
