@@ -187,6 +187,8 @@ class Process:
     """A channel for each open ``trio.open_signal_receiver`` that includes SIGTERM."""
     on_sigterm: Callable[[], object] | None = None
     """Schedules the handler for SIGTERM that an asyncio program has added, if any."""
+    threads: dict[trio.lowlevel.Task, None] = attrs.field(factory=dict)
+    """The tasks that run functions of ``trio.to_thread`` for the first task of a program, as an ordered set."""
     loops: list[Any] = attrs.field(factory=list)
     """Each ``SimulatedLoop`` that the process has open."""
     limiter: trio.CapacityLimiter = attrs.field(factory=lambda: trio.CapacityLimiter(_DEFAULT_THREADS))

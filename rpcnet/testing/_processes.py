@@ -339,6 +339,8 @@ class Processes(HostFaults):
                 failure = error
             finally:
                 process.background.cancel_scope.cancel(reason="the process ends")
+                for thread in list(process.threads):  # A process does not wait for the threads that it has abandoned.
+                    open_shields(thread)
                 # Without the shield, a cancellation from outside would be raised here, and replace the failure.
                 process.background.cancel_scope.shield = failure is not None
         if failure is not None:
@@ -531,6 +533,25 @@ def _supervising_tasks(
         if nursery not in other_nurseries:
             tasks += nursery.child_tasks
     return tasks
+
+
+def start_thread_task(nursery: trio.Nursery, run: Callable[[], Awaitable[None]], *, name: str | None) -> None:
+    """Start the task for a function of ``trio.to_thread``, so that it pauses and dies with the calling process."""
+    process = current_process()
+    if process is None or not process.is_program or trio.lowlevel.current_task() is not process.task:
+        nursery.start_soon(run, name=name)
+        return
+
+    # `nursery` is that of the caller, which is the first task of its process. So it is outside of the process.
+    async def run_in_process() -> None:
+        task = trio.lowlevel.current_task()
+        process.threads[task] = None
+        try:
+            await run()
+        finally:
+            del process.threads[task]
+
+    process.background.start_soon(run_in_process, name=name)
 
 
 def _limiter_of_current_process() -> trio.CapacityLimiter | None:

@@ -51,7 +51,7 @@ from ._cluster import SimulatedCluster
 from ._determinism import FinishedRun, compare, is_check_wanted
 from ._history import NotLinearizable
 from ._observing import described
-from ._processes import Supervision
+from ._processes import Supervision, start_thread_task
 from ._schedule_listing import listing
 from ._virtual import strict_process
 from ._watchdog import MAX_TURNS, STUCK_AFTER, Watchdog
@@ -271,7 +271,7 @@ def _run_once(scenario: ScenarioFunction, seed: int, options: _Options, recorder
             seeded_scheduler(seed),
             # `trio.to_thread` runs its function after a virtual delay: in a simulated thread if the calling process is
             # strict, and otherwise on the event loop.
-            no_threads(thread_seconds, lambda: strict_process() is not None),
+            no_threads(thread_seconds, lambda: strict_process() is not None, start_thread_task),
             watchdog.threads.installed(),  # In simulated threads, `time.sleep` and locks wait in virtual time.
             supervision.patches,  # This undoes what the cluster replaces during the run.
         ):

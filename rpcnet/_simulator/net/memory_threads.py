@@ -170,7 +170,11 @@ def _run_sync_from_thread(turn: Portal, function: Callable[..., T], *args: Any, 
 
 
 @contextmanager
-def no_threads(seconds: Callable[[], float | None], takes_turns: Callable[[], bool] = bool) -> Iterator[None]:
+def no_threads(
+    seconds: Callable[[], float | None],
+    takes_turns: Callable[[], bool] = bool,
+    start_task: Callable[..., object] = trio.Nursery.start_soon,
+) -> Iterator[None]:
     """Inside the block, keep ``trio.to_thread`` from starting free-running threads for the tasks of a simulation.
 
     After a delay, the function runs in one of two ways:
@@ -184,6 +188,7 @@ def no_threads(seconds: Callable[[], float | None], takes_turns: Callable[[], bo
         seconds: returns the delay in virtual time if the current task is in a simulation. Otherwise it returns None,
             and an ordinary thread is started.
         takes_turns: returns whether the function gets a simulated thread. The default, ``bool()``, is always False.
+        start_task: starts the task that runs the function. It gets the arguments of ``Nursery.start_soon``.
     """
 
     def start(function: Callable[[], T], deliver: Callable[[Outcome[T]], object], name: str | None = None) -> None:
@@ -195,7 +200,7 @@ def no_threads(seconds: Callable[[], float | None], takes_turns: Callable[[], bo
         else:
             # The function must still run if its caller abandons it. So it gets a task beside the caller's own task.
             run = _run_in_simulated_thread if takes_turns() else _run_inline
-            nursery.start_soon(run, delay, function, deliver, name=name)
+            start_task(nursery, partial(run, delay, function, deliver), name=name)
 
     with threads_started_by(start):
         yield

@@ -158,6 +158,33 @@ def test_a_busy_program_can_crash_itself(seed: int) -> None:
     run(scenario, seed=seed)
 
 
+@pytest.mark.parametrize("end", ["crash", "pause", "exit"])
+def test_a_thread_of_the_first_task_stops_with_its_program(end: str) -> None:
+    written = []
+
+    def write() -> None:
+        for record in range(10):
+            time.sleep(1)
+            written.append(record)
+
+    async def program() -> None:
+        with trio.move_on_after(2.5 if end == "exit" else 100):
+            await trio.to_thread.run_sync(write, abandon_on_cancel=True)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        host = await cluster.spawn(program)
+        await trio.sleep(2.6)
+        if end == "crash":
+            await cluster.crash(host)
+        elif end == "pause":
+            cluster.pause(host)
+        assert host.is_running == (end == "pause")
+        await trio.sleep(20)
+
+    run(scenario)
+    assert written == [0, 1]
+
+
 def test_a_dead_program_takes_no_item_of_a_channel_and_no_thread_of_others() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         send, receive = trio.open_memory_channel[int](1)
