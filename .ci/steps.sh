@@ -69,7 +69,7 @@ can_install() {
 
 # install_packages [APT OPTION] PROGRAM:PACKAGE...: install the package of each program, or absolute path, that is missing.
 install_packages() {
-    local needed options=(-q -y)
+    local needed options=(-q -y -o DPkg::Lock::Timeout=900)  # Another step may be installing.
     case $1 in -*) options+=("$1"); shift ;; esac
     for needed in "$@"; do
         if command -v "${needed%:*}" >/dev/null || [[ $needed == /* && -e ${needed%:*} ]]; then continue; fi
