@@ -107,6 +107,11 @@ def constraints_of(annotation: Any) -> list[Constraint]:
     return [item for item in getattr(annotation, "__metadata__", ()) if isinstance(item, Constraint)]
 
 
+def has_constraints(annotation: Any) -> bool:
+    """Return whether an annotation has a constraint on any level, outside of the fields of classes."""
+    return bool(constraints_of(annotation)) or any(map(has_constraints, typing.get_args(annotation)))
+
+
 def has_input_validator(annotation: Any) -> bool:
     """Return whether the outermost level of an annotation has a validator that expects the unconverted input."""
     checks = (check for constraint in constraints_of(annotation) for check in constraint.metadata)

@@ -5,12 +5,14 @@ import collections
 import contextlib
 import json
 import threading
+import time
 from collections.abc import AsyncIterator, Iterator
 from typing import Annotated
 
 import pytest
+import trio
 from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory
-from pydantic import BaseModel, Field, field_validator
+from pydantic import AfterValidator, BaseModel, Field, field_validator
 from test_gateway import client_of, in_asyncio, node_of, until
 
 import rpcnet
@@ -178,14 +180,19 @@ async def test_only_long_json_of_messages_is_parsed_in_a_thread(is_asyncio, pars
     note = note_class("text")
     validating_threads = []
 
+    def record(text):
+        validating_threads.append(threading.current_thread())
+        return text
+
+    checked = Annotated[str, AfterValidator(record)]
+
     class Letter(BaseModel):
         text: str
 
         @field_validator("text")
         @classmethod
         def _record(cls, text):
-            validating_threads.append(threading.current_thread())
-            return text
+            return record(text)
 
     @rpcnet.service(asyncio=is_asyncio)
     class Notes:
@@ -205,6 +212,14 @@ async def test_only_long_json_of_messages_is_parsed_in_a_thread(is_asyncio, pars
         async def attach(self, letter: Letter, request: note | None = None) -> int:
             return len(letter.text)
 
+        @rpcnet.rpc
+        async def file(self, tenant: checked, request: note) -> int:
+            return len(request.text)
+
+        @rpcnet.rpc
+        async def share(self, tenants: list[checked | None], request: note) -> int:
+            return len(request.text)
+
     loop_thread = threading.current_thread()
     async with served(Notes()) as http:
         for size in (7_000, 9_000):
@@ -214,6 +229,8 @@ async def test_only_long_json_of_messages_is_parsed_in_a_thread(is_asyncio, pars
             assert (await http.post("/Notes/post", json={"request": request})).json() == size
             assert (await http.post("/Notes/attach", json={"letter": request})).json() == size
         assert [thread is loop_thread for thread in parsing_threads] == [True, True, False, False]
+        assert (await http.post("/Notes/file", json={"tenant": "a", "request": request})).json() == size
+        assert (await http.post("/Notes/share", json={"tenants": ["a"], "request": request})).json() == size
         assert set(validating_threads) == {loop_thread}
         response = await http.post("/Notes/put", json={"request": {"colour": "a" * 9_000}})
         assert (response.status_code, "has no field named" in response.text) == (400, True)
@@ -244,6 +261,42 @@ async def test_only_long_lines_with_messages_are_parsed_in_a_thread(is_asyncio, 
             assert [thread is threading.current_thread() for thread in parsing_threads] == [False, True, False, True]
             response = await http.post(path, content=lines + json.dumps({"colour": "a" * 9_000}), headers=headers)
             assert (response.status_code, "line 5" in response.text) == (400, True)
+
+
+@pytest.mark.parametrize("is_asyncio", [False, True])
+@in_asyncio
+async def test_a_line_is_parsed_once_although_its_read_times_out(is_asyncio, parsing_threads, monkeypatch):
+    note = note_class("text")
+    parse = json_format.ParseDict
+    monkeypatch.setattr(json_format, "ParseDict", lambda *args, **kwargs: time.sleep(0.1) or parse(*args, **kwargs))
+
+    async def read_briefly(requests):
+        if is_asyncio:
+            with contextlib.suppress(TimeoutError):
+                return await asyncio.wait_for(anext(requests), 0.02)
+        else:
+            with trio.move_on_after(0.02):
+                return await anext(requests)
+
+    @rpcnet.service(asyncio=is_asyncio)
+    class Notes:
+        @rpcnet.rpc(timeout=10)
+        async def upload(self, requests: AsyncIterator[note]) -> list[int]:
+            sizes = []
+            with contextlib.suppress(StopAsyncIteration):
+                while True:
+                    if (request := await read_briefly(requests)) is not None:
+                        sizes.append(len(request.text))
+            return sizes
+
+    sizes = [9_000, 9_001, 9_002]
+    lines = "".join(json.dumps({"text": "a" * size}) + "\n" for size in sizes)
+    headers = {"content-type": "application/x-ndjson"}
+    async with served(Notes()) as http:
+        assert (await http.post("/Notes/upload", content=lines, headers=headers)).json() == sizes
+        assert len(parsing_threads) == 3
+        response = await http.post("/Notes/upload", content=json.dumps({"colour": "a" * 9_000}), headers=headers)
+        assert response.status_code == 400
 
 
 def service_with_shared_messages(count):

@@ -33,9 +33,10 @@ from threading import get_ident
 from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 
 import trio
+from outcome import Outcome, acapture
 from trio.lowlevel import current_task
 
-from rpcnet._core.codec.bulky import LIGHT_BYTES, Bulky, is_bulky
+from rpcnet._core.codec.bulky import BULKY_BYTES, LIGHT_BYTES, Bulky, is_bulky
 from rpcnet._core.codec.private_copies import OuterCopy
 from rpcnet._services.around import Around
 from rpcnet._services.direct import close_iterator
@@ -95,7 +96,18 @@ class ReceivedValues(HasReaders, Generic[T]):
         is_bulky: returns whether a thread should decode a value.
     """
 
-    __slots__ = ("_bulky", "_decode", "_explain", "_failure", "_is_bulky", "_left", "_readers", "_stream", "_thread")
+    __slots__ = (
+        "_bulky",
+        "_decode",
+        "_decoded",
+        "_explain",
+        "_failure",
+        "_is_bulky",
+        "_left",
+        "_readers",
+        "_stream",
+        "_thread",
+    )
 
     def __init__(
         self,
@@ -115,6 +127,8 @@ class ReceivedValues(HasReaders, Generic[T]):
         """An error that :meth:`chunk` has met, and raises in its next call."""
         self._bulky: bytes | None = None
         """A bulky value that has been taken from the stream, and still has to be decoded in a thread."""
+        self._decoded: Outcome[T] | None = None
+        """The result for ``_bulky``, if its read was cancelled while the thread went on."""
         self._left = CHUNK
         """How many more values may be read before the next checkpoint. Setting it to 0 forces the slow path."""
         self._thread = get_ident()
@@ -224,11 +238,24 @@ class ReceivedValues(HasReaders, Generic[T]):
     async def _decode_bulky(self, body: bytes) -> T:
         self._bulky = None
         try:
-            return await decode_in_thread(self._decode, body)
+            if len(body) > BULKY_BYTES:
+                return await decode_in_thread(self._decode, body)
+            return await self._decode_to_end(body)
         except trio.Cancelled:
-            self._bulky = body  # The next read decodes it again, so cancelling loses no value.
+            self._bulky = body  # The next read takes it again, so cancelling loses no value.
             self._left = 0
             raise
+
+    async def _decode_to_end(self, body: bytes) -> T:
+        """Decode a short value only once. A reader with a short timeout could otherwise begin again forever."""
+        if self._decoded is None:
+            with trio.CancelScope(shield=True):
+                self._decoded = await acapture(decode_in_thread, self._decode, body)
+            await trio.lowlevel.checkpoint_if_cancelled()
+        try:
+            return self._decoded.unwrap()
+        finally:
+            self._decoded = None
 
 
 async def send_values(stream: CallStream, values: AsyncIterable[T] | Iterable[T], encode: Encode) -> None:
