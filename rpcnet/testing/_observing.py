@@ -183,9 +183,8 @@ class CallRecorder:
 
         if attempt.peer is None or client_on_end is None:
             call.is_waiting = True
-            is_queued = attempt.is_in_flight  # There are workers, but none has a free slot.
             where = "" if attempt.target.node is None else f" at {attempt.target.node}"
-            self._note(f"finds no {'free' if is_queued else 'available'} worker for {call.text}{where}", call.number)
+            self._note(f"finds no free worker for {call.text}{where}", call.number)
             return
         call.is_waiting = False
         call.attempts += 1

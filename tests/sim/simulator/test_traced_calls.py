@@ -147,9 +147,9 @@ def test_a_call_that_finds_no_worker_has_its_node_and_its_error() -> None:
             await a.node.stub(Voter, where="zone=none", wait_for_worker=5, timeout=1).vote(2)
 
     assert steps(run(scenario, strict=True)) == [
-        "finds no available worker for Voter.vote(1) at n1",
+        "finds no free worker for Voter.vote(1) at n1",
         "fails Voter.vote(1): NoWorkers: cannot call Voter.vote on node 'n1': its state is left",
-        "finds no available worker for Voter.vote(2)",
+        "finds no free worker for Voter.vote(2)",
         "fails Voter.vote(2): DeadlineExceeded: the caller's deadline passed",
     ]
 
