@@ -11,6 +11,7 @@ Such a *background reader* finds a normal end. It is a task or a thread that has
 one that leaves the block. The program may also have forgotten to wait for that reader, so a warning is logged.
 
 There are no background readers if the block ends with an exception, or if rpcnet saves the results or passes them on.
+A thread of the blocking client only finds a normal end if it is waiting for a value when the block ends.
 """
 
 from __future__ import annotations

@@ -420,7 +420,7 @@ def test_a_stream_that_was_read_to_its_end_stays_ended_after_its_block(stub):
 @pytest.mark.parametrize("is_waiting", [True, False])
 @pytest.mark.parametrize("is_bidirectional", [False, True])
 @pytest.mark.parametrize("has_middleware", [False, True])
-def test_leaving_the_block_ends_a_reading_thread_normally(
+def test_leaving_the_block_ends_a_reading_thread_normally_only_if_it_is_waiting(
     stub, shop, with_middleware, is_waiting, is_bidirectional, has_middleware
 ):
     def requests():
@@ -443,8 +443,14 @@ def test_leaving_the_block_ends_a_reading_thread_normally(
             showing = pool.submit(show, numbers)
             assert has_read.wait(PATIENCE)
             assert is_bidirectional or shop.events.get(timeout=PATIENCE) == "hangs"
+            while is_waiting and not numbers._job.is_reading:  # No event reports that the thread has asked again.
+                assert not showing.done()
+                time.sleep(0.001)
         is_left.set()
-        assert showing.result(PATIENCE) == "end"
+        if is_waiting:
+            assert showing.result(PATIENCE) == "end"
+        else:
+            assert "inside their block" in str(showing.exception(PATIENCE))
         with pytest.raises(RuntimeError, match="inside their block"):
             next(numbers)
     assert is_bidirectional or shop.events.get(timeout=PATIENCE) == "cancelled"
