@@ -15,7 +15,7 @@ The rules of this file:
 * Each connection looks its name up again. If DNS is slow or fails temporarily, the connection can use the last known
   addresses, as resolvers do (RFC 8767). They are the last resort, because the name may have moved while its former
   server still runs. If DNS says that the name does not exist, the connection fails.
-* A lookup of a known name repeats a query that has failed temporarily.
+* A lookup of a known name repeats a query that has failed temporarily, after a pause that a new connection ends.
 * A port can send only to its own address family, so it uses only a name's addresses of that family. If a
   name had such addresses, an answer without any is a temporary failure: only one of two queries may have succeeded.
 """
@@ -108,13 +108,25 @@ class _Lookup:
     """One lookup of a name, which may consist of several queries."""
 
     begun_at: float
+    asked_at: float
+    """When the lookup began, or when a caller last ended its pause."""
     has_result: trio.Event = attrs.field(factory=trio.Event)
-    """Set when the first query has succeeded or failed."""
+    """Set when the first query since ``asked_at`` has succeeded or failed."""
+    pause: trio.CancelScope | None = None
+    """The scope of the pause between two queries; None during a query."""
     is_over: trio.Event = attrs.field(factory=trio.Event)
     ips: Sequence[str] = ()
     """The answer; empty until there is one."""
     error: OSError = attrs.field(factory=lambda: OSError("the DNS lookup was cancelled"))
     """Why the last query has failed."""
+
+    def end_pause(self) -> None:
+        """Let the next query begin now, if the lookup is pausing."""
+        if self.pause is not None:
+            self.pause.cancel()
+            self.pause = None
+            self.asked_at = trio.current_time()
+            self.has_result = trio.Event()
 
 
 class Lookups:
@@ -154,6 +166,7 @@ class Lookups:
         """
         known = self._known.get(host)
         lookup = await self._begin_lookup(host)
+        lookup.end_pause()  # DNS may have come back since the last query.
         if known is None:  # There is nothing to fall back on, so wait for the lookup however long it takes.
             await lookup.has_result.wait()  # Without this checkpoint, the saved seeds of simulations give other runs.
             await lookup.is_over.wait()
@@ -226,7 +239,8 @@ class Lookups:
         """Return the lookup of a name that is in progress, or a new lookup."""
         lookup = self._lookups.get(host)
         if lookup is None:
-            lookup = _Lookup(trio.current_time())
+            now = trio.current_time()
+            lookup = _Lookup(begun_at=now, asked_at=now)
             self._lookups[host] = lookup
             if self._nursery is None:  # Outside in_background(), only the caller can run the lookup.
                 await self._run_lookup(host, lookup)
@@ -251,7 +265,9 @@ class Lookups:
                 if not self._should_repeat(host, lookup):
                     return
                 lookup.has_result.set()
-                await trio.sleep(pause)
+                with trio.move_on_after(pause) as lookup.pause:
+                    await trio.sleep_forever()
+                lookup.pause = None
                 pause = min(2 * pause, _MAX_PAUSE)
         finally:
             del self._lookups[host]
@@ -274,7 +290,7 @@ async def _wait_patiently(lookup: _Lookup, patience: float) -> None:
     """Wait until a lookup is over, or until it is time for the last known addresses."""
     begun_at = lookup.begun_at
     give_up_at = min(begun_at + patience, trio.current_effective_deadline() - _HANDSHAKE_SECONDS)
-    with trio.move_on_at(max(give_up_at, begun_at + _LATE_AFTER)):
+    with trio.move_on_at(max(give_up_at, lookup.asked_at + _LATE_AFTER)):
         await lookup.has_result.wait()
     if not lookup.is_over.is_set():
         # Queries that keep failing mean an outage, which even a caller with a long timeout should not sit out.

@@ -430,6 +430,21 @@ def test_a_busy_connection_to_the_last_address_is_left_if_dns_no_longer_lists_it
     play(scenario)
 
 
+@pytest.mark.parametrize("delay", [0.0, 0.5])
+def test_a_new_connection_asks_dns_although_an_earlier_lookup_is_pausing(dns: Dns, delay: float) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        async with idle_connection(cluster, nursery) as connection:
+            dns.is_down = True
+            assert await connection.stub(Work).who() == "former"
+            await repair_after(dns, 10)
+            assert not connection.is_connected
+            cluster.set_name("shop.test", [OTHER_IP])
+            dns.delay = delay
+            assert await connection.stub(Work).who() == "current"
+
+    play(scenario)
+
+
 def test_lookups_end_with_the_connection_to_the_last_address(dns: Dns) -> None:
     async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
         async with idle_connection(cluster, nursery) as connection:
