@@ -9,8 +9,8 @@ The rules of this file:
 
 * Only the first ``SystemExit`` is deferred, and only while the event loop runs. A forked process exits immediately.
 * Other exceptions pass, because they are meant for the code that the signal interrupts, as with a time limit.
-* The signal of a timer may be such a time limit too. So its ``SystemExit`` passes if it interrupts a call or a task.
-  If the event loop is only waiting, there is nothing to interrupt, and the timer can only mean to end the process.
+* The signal of a timer may be such a time limit too. So its ``SystemExit`` passes if it reports a failure, and
+  interrupts a call or a task. With the code 0, or if the event loop is only waiting, it means to end the process.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class SignalExit:
             try:
                 handler(number, frame)
             except SystemExit as request:
-                if _is_time_limit(number):
+                if request.code not in (None, 0) and _is_time_limit(number):
                     raise
                 if self._exit is None and os.getpid() == self._pid:
                     self._exit = SystemExit(request.code)  # The traceback would keep the interrupted frames.

@@ -13,7 +13,8 @@ from the *base time*, which is 17 seconds after that timeout. Each step must be 
 Step 1 has timeouts of its own, so it usually ends long before the base time. It is late if the event loop is blocked,
 or if asyncio waits for a function in ``to_thread``. That code may be saving a service's data, and a late exit is better
 than lost data. So the process waits for that code, and postpones the base time until a second after step 1. It does not
-wait for an asyncio task that merely survives its cancellation, nor for anything in a command that has no services.
+wait for an asyncio task that merely survives its cancellation, nor for anything in a command that has no services,
+or whose start has failed.
 
 The main thread takes these steps as in any program. If it misses a limit, a thread called the *watcher* takes over: it
 reports what is late, takes the steps 3 and 4 that remain, kills the children of ``multiprocessing``, and skips step 5.
@@ -123,6 +124,7 @@ class ExitLimit:
         self._code: int | None = None
         """The exit code; None until the server has stopped."""
         self._has_services = True
+        self._was_ready = False
         self._call_in_loop: Callable[..., object] | None = None
         """The ``call_soon_threadsafe`` of the command's asyncio loop, if it has one."""
         self._has_work = True
@@ -187,6 +189,10 @@ class ExitLimit:
         if asyncio is not None:
             with suppress(RuntimeError):  # Only Trio is running.
                 self._call_in_loop = asyncio.get_running_loop().call_soon_threadsafe
+
+    def note_ready(self) -> None:
+        """Note that the server has started, and takes calls."""
+        self._was_ready = True
 
     def note_stopped(self, code: int) -> None:
         """Note that the server has stopped, and with which code the process should exit."""
@@ -306,6 +312,8 @@ class ExitLimit:
         """Return whether a late step 1 may be saving the data of a service."""
         if not self._has_services:
             return False
+        if self._code and not self._was_ready:
+            return False  # The start has failed. No process manager would end the wait, or start the process again.
         is_server_stopping = self._code is None
         if is_server_stopping or not self._is_idle():
             return True

@@ -194,6 +194,7 @@ class _Serving:
         # If a signal handler of the application calls `sys.exit` from now on, the server drains first. The process then
         # exits with the code that the signal handler has given.
         self.signal_exit.defer(partial(self._stop_from_signal_handler, trio.lowlevel.current_trio_token()))
+        exit_limit.note_ready()
         self._notify_ready(metrics)
         async with (
             in_background(self._print_events),

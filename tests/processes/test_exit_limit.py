@@ -354,10 +354,6 @@ async def test_sigterm_ends_the_fork_of_a_worker_process(tmp_path):
 
 
 FAILS_BESIDE_A_THREAD = """
-def wait_for_the_test():
-    while not os.path.exists("go on"):
-        time.sleep(0.01)
-
 @rpcnet.service(asyncio=True)
 class Shop:
     @rpcnet.rpc
@@ -365,7 +361,7 @@ class Shop:
         return 0
 
     async def __aenter__(self):
-        asyncio.get_running_loop().run_in_executor(None, wait_for_the_test)
+        asyncio.get_running_loop().run_in_executor(None, forever)
         raise rpcnet.ConfigError("the shop has no database")
 
     async def __aexit__(self, *error):
@@ -376,10 +372,9 @@ class Shop:
 async def test_an_error_is_printed_although_asyncio_waits_for_a_thread(tmp_path):
     (tmp_path / "shop.py").write_text(SHOP + SHORT_LIMIT + FAILS_BESIDE_A_THREAD, "utf-8")
     async with command(*RUN, "shop:Shop", directory=tmp_path) as (process, output):
-        await until(lambda: WAITS in output())
-        assert output().count("rpcnet: the shop has no database") == 1
-        (tmp_path / "go on").touch()
         assert await process.wait() == 2
+        assert output().count("rpcnet: the shop has no database") == 1
+        assert LATE in output()
 
 
 NO_TIME_AFTER_THE_DRAIN = SHORT_LIMIT.replace("= 2", "= 0")
@@ -624,6 +619,17 @@ class Shop:
     def __exit__(self, *error):
         print("left", flush=True)
 """
+
+
+@pytest.mark.parametrize("options", ["", "asyncio=True"])
+async def test_sys_exit_without_an_error_in_an_alarm_stops_a_busy_node(options, tmp_path):
+    source = LIMITS_A_STEP.replace("OPTIONS", options).replace("KIND", "async def").replace("exit(7)", "exit(0)")
+    (tmp_path / "shop.py").write_text(SHOP + source.replace("sleep(600)", "sleep(0.5)"), "utf-8")
+    async with command(*RUN, "shop:Shop", directory=tmp_path) as (process, output):
+        async with connected(process, output) as connection:
+            assert await connection.stub(Shop).work() == process.pid
+        assert await process.wait() == 0
+        assert "left" in output().splitlines()
 
 
 @pytest.mark.parametrize(
