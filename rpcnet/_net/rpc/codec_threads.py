@@ -10,6 +10,7 @@ The rules of this file:
   interpreter lock, and each thread holds the intermediate data of its message.
 * Other tasks may change a value while it waits for its thread, so its outer containers are copied first.
 * A cancelled task returns immediately. Its thread stops the next time that the codec checks ``is_abandoned``.
+  Only for a short item of a stream does the reader wait for the thread; see ``stream_values.py``.
 """
 
 from __future__ import annotations
