@@ -339,8 +339,8 @@ class Processes(HostFaults):
                 failure = error
             finally:
                 process.background.cancel_scope.cancel(reason="the process ends")
-                for thread in list(process.threads):  # A process does not wait for the threads that it has abandoned.
-                    open_shields(thread)
+                for thread in process.threads:  # A process does not wait for the threads that it has abandoned.
+                    self._opener.add(thread)
                 # Without the shield, a cancellation from outside would be raised here, and replace the failure.
                 process.background.cancel_scope.shield = failure is not None
         if failure is not None:
@@ -547,7 +547,8 @@ def start_thread_task(nursery: trio.Nursery, run: Callable[[], Awaitable[None]],
         task = trio.lowlevel.current_task()
         process.threads[task] = None
         try:
-            await run()
+            with trio.CancelScope(shield=True):  # `stop` cancels this nursery, but the caller may be shielded.
+                await run()
         finally:
             del process.threads[task]
 

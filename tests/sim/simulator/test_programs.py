@@ -163,9 +163,13 @@ def test_a_thread_of_the_first_task_stops_with_its_program(end: str) -> None:
     written = []
 
     def write() -> None:
-        for record in range(10):
+        try:
+            for record in range(10):
+                time.sleep(1)
+                written.append(record)
+        finally:
             time.sleep(1)
-            written.append(record)
+            written.append("last")
 
     async def program() -> None:
         with trio.move_on_after(2.5 if end == "exit" else 100):
@@ -183,6 +187,27 @@ def test_a_thread_of_the_first_task_stops_with_its_program(end: str) -> None:
 
     run(scenario)
     assert written == [0, 1]
+
+
+def test_a_stopping_program_can_save_in_a_shielded_thread() -> None:
+    saved = []
+
+    def save() -> None:
+        trio.from_thread.run(trio.sleep, 0.1)
+        saved.append(True)
+
+    async def program() -> None:
+        try:
+            await trio.sleep_forever()
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(save)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.stop(await cluster.spawn(program))
+        assert saved
+
+    run(scenario)
 
 
 def test_a_dead_program_takes_no_item_of_a_channel_and_no_thread_of_others() -> None:
