@@ -4,6 +4,7 @@ import os
 import random
 import signal
 import sys
+from collections import Counter
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -86,12 +87,12 @@ async def test_the_counts_agree_through_crashes_recycling_reloads_cancellations_
 
 @contextmanager
 def counting_calls():
-    """Yield a list that gets the name of each function that runs on the node's side."""
+    """Yield a list that gets the file and the name of each function that runs on the node's side."""
     names = []
 
     def note(frame, event, _):
         if event == "call" and frame.f_code.co_filename.startswith(NODE_FILES):
-            name = frame.f_code.co_name
+            name = (frame.f_code.co_filename, frame.f_code.co_qualname)
             while frame is not None and frame.f_code.co_name not in PERIODIC:
                 frame = frame.f_back
             if frame is None:
@@ -106,7 +107,7 @@ def counting_calls():
 
 
 async def calls_per_job(workers):
-    """Keep all processes but one busy, and let two callers compete for that one."""
+    """Keep all processes but one busy, let two callers compete for that one, and count the calls of each function."""
 
     async def run_jobs():
         for _ in range(50):
@@ -124,14 +125,17 @@ async def calls_per_job(workers):
                 nursery.start_soon(run_jobs)
                 nursery.start_soon(run_jobs)
         (folder() / "go").touch()
-    return len(names) / 100
+    return Counter({name: count / 100 for name, count in Counter(names).items()})
 
 
 @pytest.mark.release
 async def test_a_job_costs_the_node_no_more_calls_with_more_processes(checked_counts):
     checked_counts.undo()  # the check itself looks at all processes
     few, many = await calls_per_job(1), await calls_per_job(12)
-    assert 50 < many < 1.25 * few
+    assert {path for path in NODE_FILES for file, _ in many if file.startswith(path)} == set(NODE_FILES)
+    # A look at all processes calls one function eleven times more. The total also depends on the load, which decides
+    # how many messages the serving loop finds at a time.
+    assert max((many - few).values(), default=0) < 5
 
 
 async def test_a_busy_process_does_not_repeat_its_counters(monkeypatch):
