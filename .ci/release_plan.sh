@@ -34,7 +34,7 @@ declare -A subject_of=(
 )
 
 # A change to the manual only repeats the steps that run the commands of the changed pages.
-manual_files=(README.md CHANGELOG.md CONTRIBUTING.md 'docs/*.md' docs/plots docs/pictures mkdocs.yml)
+manual_files=(README.md CHANGELOG.md CONTRIBUTING.md 'docs/*.md' docs/plots docs/pictures mkdocs.yml benchmarks/results)
 declare -A pages_of=(
     [manual]="${manual_files[*]}"
     [pythons]=README.md
