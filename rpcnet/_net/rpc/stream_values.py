@@ -127,8 +127,8 @@ class ReceivedValues(HasReaders, Generic[T]):
         """An error that :meth:`chunk` has met, and raises in its next call."""
         self._bulky: bytes | None = None
         """A bulky value that has been taken from the stream, and still has to be decoded in a thread."""
-        self._decoded: Outcome[T] | None = None
-        """The result for ``_bulky``, if its read was cancelled while the thread went on."""
+        self._decoded: list[Outcome[T]] = []
+        """Holds the result for ``_bulky``, if its read was cancelled while the thread went on."""
         self._left = CHUNK
         """How many more values may be read before the next checkpoint. Setting it to 0 forces the slow path."""
         self._thread = get_ident()
@@ -248,14 +248,11 @@ class ReceivedValues(HasReaders, Generic[T]):
 
     async def _decode_to_end(self, body: bytes) -> T:
         """Decode a short value only once. A reader with a short timeout could otherwise begin again forever."""
-        if self._decoded is None:
+        if not self._decoded:
             with trio.CancelScope(shield=True):
-                self._decoded = await acapture(decode_in_thread, self._decode, body)
+                self._decoded.append(await acapture(decode_in_thread, self._decode, body))
             await trio.lowlevel.checkpoint_if_cancelled()
-        try:
-            return self._decoded.unwrap()
-        finally:
-            self._decoded = None
+        return self._decoded.pop().unwrap()
 
 
 async def send_values(stream: CallStream, values: AsyncIterable[T] | Iterable[T], encode: Encode) -> None:
