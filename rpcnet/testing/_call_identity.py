@@ -104,7 +104,8 @@ class Requests(Generic[Call]):
         """Return the caller's end of a server's connection, and remember that end if it is certain."""
         if session.peer_hello is None:
             return None
-        unpaired = self._unpaired.get((session.peer_name, session.peer_hello.boot_id))
+        process = (session.peer_name, session.peer_hello.boot_id)
+        unpaired = self._unpaired.get(process)
         if not unpaired:
             return None
         content = content_of(method, request.body)
@@ -119,6 +120,8 @@ class Requests(Generic[Call]):
         if len(fitting) == 1:
             self._of_servers[session] = fitting[0]
             del unpaired[fitting[0]]
+            if not unpaired:
+                del self._unpaired[process]
         return fitting[-1] if fitting else None
 
     def _sender(self) -> object:
