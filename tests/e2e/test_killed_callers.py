@@ -1,4 +1,4 @@
-"""Real processes: the handlers of a killed caller are cancelled, and those of a paused or relayed caller are not."""
+"""Real processes: the handlers of a killed caller are cancelled, and those of a paused or cut-off caller are not."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+import rpcnet
 from _ports import free_port
 from test_released_api import unpack_release
 
@@ -213,9 +214,10 @@ def test_a_caller_that_is_paused_for_25_seconds_keeps_its_calls(stage, engine, p
 
 @pytest.mark.release
 @pytest.mark.parametrize("victim", ["caller", "relay"])
-def test_the_handlers_of_a_relayed_caller_are_cancelled_when_it_or_its_relay_is_killed(stage, victim):
+def test_the_idle_timeout_cancels_the_handlers_of_a_relayed_caller_when_it_or_its_relay_is_killed(stage, victim):
     server = stage.serve()
     relay, url = stage.relay()
     processes = {"relay": relay, "caller": stage.call(server, url)}
     processes[victim].process.kill()
-    server.expect("cancelled", 2, PATIENCE)
+    # A closed port proves nothing here, because a live caller may be replacing its tunnel.
+    server.expect("cancelled", 2, rpcnet.RpcConfig().idle_timeout + PATIENCE)
