@@ -301,9 +301,10 @@ def _restore(loggers: dict[str, tuple[bool, list[logging.Handler]]]) -> None:
 
 
 def _fits(expected: str, printed: str) -> bool:
-    return re.fullmatch("\n".join(_patterns(expected.strip().splitlines())), printed.strip()) is not None
+    return re.fullmatch("".join(_patterns(expected.strip().split("\n"))), printed.strip() + "\n") is not None
 
 
 def _patterns(lines: list[str]) -> Iterator[str]:
+    """A line of dots stands for any number of lines, including none, and dots within a line for any text."""
     for line in lines:
-        yield r"[\s\S]*" if line.strip() == "..." else ".*".join(map(re.escape, line.split("...")))
+        yield r"(?:.*\n)*" if line.strip() == "..." else ".*".join(map(re.escape, line.split("..."))) + "\n"
