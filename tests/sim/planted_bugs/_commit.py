@@ -65,6 +65,12 @@ class Coordinator:
         self._committed = set(log.open())
         self._undecided: set[str] = set()
 
+    async def recover(self) -> None:
+        """Redo the logged commits, because an earlier process may have ended before it acted on one."""
+        await self._log.sync()  # A killed process may have left a decision that a crash would still undo.
+        for transaction in sorted(self._committed):
+            self._ledger.note(transaction, self._name, commits=True)
+
     @rpcnet.rpc(idempotent=True)
     async def has_committed(self, transaction: str) -> bool | None:
         """Return the outcome of a transaction, or None if it has none yet."""
@@ -157,7 +163,7 @@ class Participant:
 async def main(name: str, decisions: FakeLog, votes: FakeLog, ledger: Ledger, bug: Bug | None) -> None:
     coordinator = Coordinator(name, decisions, ledger, bug)
     participant = Participant(name, votes, ledger, bug)
-    await decisions.sync()  # A killed process may have left a decision that a crash would still undo.
+    await coordinator.recover()
     async with open_replica(name, coordinator, participant) as node, trio.open_nursery() as nursery:
         nursery.start_soon(coordinator.run, node)
         nursery.start_soon(participant.resolve_doubts, node)
