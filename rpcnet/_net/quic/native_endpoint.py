@@ -361,7 +361,7 @@ class NativeEndpoint(QuicEndpoint):
         if not self._is_closed:
             verdict = self._admission.judge(source, now, is_proved=incoming.is_proved)
         if verdict is Verdict.ADMIT:
-            self._begin(incoming, source, now)
+            self._begin(incoming, data, source, now)
         elif verdict is Verdict.RETRY:
             answer = self._native.retry(incoming)
             if answer is None:
@@ -375,7 +375,7 @@ class NativeEndpoint(QuicEndpoint):
             if not self._is_closed:
                 self._refuse_connection(data, source, now, is_delayed=verdict is Verdict.DELAY)
 
-    def _begin(self, incoming: native.Incoming, source: Address, now: float) -> None:
+    def _begin(self, incoming: native.Incoming, data: bytes, source: Address, now: float) -> None:
         """Begin the handshake of a connection that was admitted."""
         max_bytes = self._port.max_datagram_bytes(source[0])
         settings = self._identity.configuration(is_client=False, max_datagram_bytes=max_bytes)
@@ -387,10 +387,14 @@ class NativeEndpoint(QuicEndpoint):
             self._config.early_data,
             self._identity.wall_clock(),
         )
-        if not isinstance(accepted, int):  # The engine has rejected the packet, perhaps with an answer.
+        if accepted is None:
+            # The packet begins no connection. It may be a late Initial of an ended one. The engine reads the header of
+            # such a packet with the wrong keys, so one in four happens to look like the first packet of a client.
+            self._receive_unknown(data, source, now, answer=None)
+            return
+        if not isinstance(accepted, int):  # The engine has rejected the packet with an answer.
             self._count.garbage += 1
-            if accepted is not None:
-                self._port.send([(accepted, source)])
+            self._port.send([(accepted, source)])
             return
         attach = partial(self._attach, number=accepted, address=source)
         link = self._add_accepted(attach, source, now, is_proved=incoming.is_proved)

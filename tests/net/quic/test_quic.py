@@ -344,6 +344,23 @@ def test_a_lost_close_is_repeated_if_the_peer_keeps_sending(outage: float) -> No
     assert server.closed.message == "did you hear"
 
 
+def test_every_late_answer_to_an_abandoned_dial_gets_the_close_again() -> None:
+    pair = Pair()
+    other, other_client, _, other_server = pair.connect()
+    for _ in range(40):  # The bytes of an answer are random, and must not decide what happens to it.
+        link, _ = pair.dial()
+        pair.run(1.5 * LATENCY)  # The server's answer is on its way.
+        link.close(BYE, "")
+        pair.client.flush(pair.now)
+        before = len(pair.ports[CLIENT].sent)
+        pair.run(0.6 * LATENCY)
+        assert len(pair.ports[CLIENT].sent) > before
+        other.send(other.open_stream(), b"x", end=True)
+        pair.run(1)
+    assert other_client.closed is None
+    assert other_server.kinds.count("data") == 40
+
+
 def test_the_number_of_repeated_closes_is_limited() -> None:
     pair = Pair()
     link, _, server_link, _ = pair.connect()
