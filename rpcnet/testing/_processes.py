@@ -542,7 +542,7 @@ def start_thread_task(nursery: trio.Nursery, run: Callable[[], Awaitable[None]],
         nursery.start_soon(run, name=name)
         return
 
-    # `nursery` is that of the caller, which is the first task of its process. So it is outside of the process.
+    # The caller is the main task of a program. `nursery` contains that task, but belongs to no process.
     async def run_in_process() -> None:
         task = trio.lowlevel.current_task()
         process.threads[task] = None

@@ -1,4 +1,4 @@
-"""Real processes: the handlers of a killed caller are cancelled, and those of a paused or cut-off caller are not."""
+"""Real processes: a server cancels the handlers of a killed caller, but not of a caller that is paused."""
 
 from __future__ import annotations
 
