@@ -53,7 +53,7 @@ class RunLimit:
 Usage = tuple[int, int, int, int, int | None]
 """The state of the processes that run a method, the node's own or those of a pool, in a plain tuple for speed:
 
-0. ``processes``: how many processes take calls.
+0. ``processes``: how many processes take calls. A process and its successor count as one.
 1. ``threads``: the calls that have a thread in those processes, or wait for one.
 2. ``correction``: makes ``concurrency * processes + correction - running`` the number of further calls that the
    method's ``concurrency`` allows. It has two parts:

@@ -712,7 +712,7 @@ class PoolSupervisor:
         """Return the load and the capacity of the pool for a method. ``Usage`` explains the fields."""
         takers = self._takers.of(route)
         method = route.method
-        count = len(takers.processes)
+        count = takers.seats
         places, places_of_service = self._jobs.places(takers)  # how many jobs the pool can hold now
         # The node expects `concurrency` jobs in each process, and needs to know by how much the pool differs from that.
         correction = places - (method.concurrency or 0) * count

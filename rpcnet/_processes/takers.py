@@ -90,6 +90,9 @@ class Takers:
         running = [process for process in ready if process.stalled_since is None] or ready
         self.processes = [process for process in running if route.service not in process.not_ready] or running
         """The takers."""
+        self.seats = len({process.index for process in self.processes})
+        """The number of takers, where a process and its successor count as one. Both are ready for a moment, until
+        the predecessor is retired."""
         self._positions = {process: position for position, process in enumerate(self.processes)}
         self._predecessors = {
             process.index: process

@@ -18,6 +18,7 @@ from _worker_apps import folder
 import rpcnet
 from rpcnet._processes.process import WorkerProcess
 from rpcnet._processes.process_socket import Message
+from rpcnet._processes.supervisor import PoolSupervisor
 
 pytestmark = [needs_workers, pytest.mark.slow]
 PACKAGE = Path(rpcnet.__file__).parent
@@ -83,6 +84,24 @@ async def test_the_counts_agree_through_crashes_recycling_reloads_cancellations_
             assert not node._assembly.table.held_calls()
             nursery.cancel_scope.cancel()  # the other calls wait at their caller for another node
         await until(lambda: is_idle(node))
+
+
+async def test_a_process_and_its_successor_have_the_slots_of_one_process(monkeypatch):
+    """Both are ready for a moment. An executor that hears of the sum of their slots keeps that number of workers."""
+
+    def note_change(pool, original=PoolSupervisor._note_change):
+        original(pool)
+        if states(node) == ["ready", "ready"]:
+            announced.append(slots.capacity(room=1).slots)
+
+    announced, pool = [], lab(1)
+    async with serving(pool) as (node, _):
+        slots = node._assembly.table.slots["Lab.hold"]
+        usual = slots.capacity(room=1).slots
+        monkeypatch.setattr(PoolSupervisor, "_note_change", note_change)
+        pool.reload()
+        await node._assembly._processes.wait_reloaded()
+    assert set(announced) == {usual}
 
 
 @contextmanager
