@@ -26,7 +26,7 @@ from _mirror_lab import Host, files_of, kept_aside, write
 import rpcnet
 from rpcnet._hosts import selection
 from rpcnet._hosts.keeper import sharing
-from rpcnet._hosts.mirror import drafts, ledger, progress, stamps, tree
+from rpcnet._hosts.mirror import drafts, ledger, progress, sending, stamps, tree
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the file names and links of Linux")
 slow = pytest.mark.slow
@@ -200,6 +200,52 @@ def test_a_file_that_keeps_changing_only_arrives_if_it_just_grows(here, start, i
     assert files_of(target) == {"in": text if is_log else "input"}
     a.on_frame = bytes
     assert (move(), files_of(target)) == ([], files_of(source))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("disturbed", "succeeds"), [(3, True), (29, True), (30, False)])
+def test_a_round_begins_once_an_attempt_has_met_no_changing_file(here, start, monkeypatch, disturbed, succeeds):
+    """Each disturbed attempt meets another file, which is replaced under a new name before it is read."""
+
+    def rotate(_stamps):
+        if (number := next(attempts)) < disturbed:
+            (here / "data" / f"checkpoint{number}").rename(here / "data" / f"checkpoint{number + 1}")
+
+    attempts, run = itertools.count(), start()
+    write(here / "data", {"checkpoint0": "state"})
+    monkeypatch.setattr(sending, "let_a_tick_pass", rotate)  # This comes between the look and the reading.
+    problems = run.mirror.begin_round()
+    if succeeds:
+        assert (problems, files_of(run.hosts["a"].data)) == ([], {"in": "input", f"checkpoint{disturbed}": "state"})
+    else:
+        assert "'data/checkpoint29': it has changed while it was copied" in problems[0]
+
+
+@pytest.mark.medium
+def test_a_full_disk_only_gets_three_attempts_while_other_files_change(here, start, monkeypatch):
+    def rename(_stamps):
+        number = next(attempts)
+        (here / "data" / f"{number}.tmp").rename(here / "data" / f"{number + 1}.tmp")
+
+    def write_without_room(self, name, *args, original=tree.Tree.write, **options):
+        if name.endswith("/in"):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return original(self, name, *args, **options)
+
+    attempts, run = itertools.count(), start()
+    write(here / "data", {"0.tmp": "later input"})
+    monkeypatch.setattr(sending, "let_a_tick_pass", rename)
+    monkeypatch.setattr(tree.Tree, "write", write_without_room)
+    assert "'data/in': No space left" in run.mirror.begin_round()[0]
+    assert next(attempts) == 3
+
+
+@pytest.mark.medium
+def test_the_same_changing_file_only_gets_three_attempts(here, start, monkeypatch):
+    attempts, run = itertools.count(), start()
+    monkeypatch.setattr(sending, "let_a_tick_pass", lambda _: write(here / "data", {"in": "x" * (4 - next(attempts))}))
+    assert "'data/in': it has changed while it was copied" in run.mirror.begin_round()[0]
+    assert next(attempts) == 3
 
 
 @slow

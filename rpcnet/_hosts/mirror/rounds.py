@@ -50,6 +50,7 @@ import functools
 import logging
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 
 from rpcnet._hosts.project import Project
@@ -70,6 +71,12 @@ from .sending import Failures, Sender
 log = logging.getLogger("rpcnet.client")
 _ATTEMPTS = 3
 """How often a transfer is tried if files change while they are copied."""
+_ATTEMPTS_AT_BEGINNING = 30
+"""The same for the sending that begins a round, as long as no single file has failed ``_ATTEMPTS`` times.
+
+A failure of this sending fails tasks, and a script that writes its next inputs may disturb each attempt with another
+temporary file.
+"""
 _COMMIT_AFTER = 5.0
 """Seconds from a fetch to its commit, as for the journal of ext4.
 
@@ -324,7 +331,8 @@ class Mirror:
         if not (receivers := self._receivers()):
             return []
         try:
-            failures = _attempts(functools.partial(self._sender.send_all, receivers, self.stop_sending))
+            send = functools.partial(self._sender.send_all, receivers, self.stop_sending)
+            failures = _attempts(send, _ATTEMPTS_AT_BEGINNING)
         except OSError as error:
             return [_unlisted(error)]
         self._leave_out_full(failures)
@@ -616,12 +624,18 @@ class Mirror:
         return [f"{shown(name)}: {failure.text}" for name, failure in failed.items() if failure.cause not in tolerated]
 
 
-def _attempts(transfer: Callable[[], Failures]) -> Failures:
-    """Run a transfer, and repeat it a few times as long as files change while they are copied."""
-    for _ in range(_ATTEMPTS):
+def _attempts(transfer: Callable[[], Failures], limit: int = _ATTEMPTS) -> Failures:
+    """Run a transfer up to ``limit`` times, until no file changes while it is copied, or one file keeps changing."""
+    changes: Counter[tuple[Remote, str]] = Counter()
+    for attempt in range(1, limit + 1):
         failures = transfer()
-        if not _hosts_with(failures, Cause.CHANGED):
+        causes = {(remote, name): each.cause for remote, failed in failures.items() for name, each in failed.items()}
+        changed = [file for file, cause in causes.items() if cause is Cause.CHANGED]
+        changes.update(changed)
+        if not changed or _ATTEMPTS in changes.values():
             break
+        if attempt >= _ATTEMPTS and len(changed) < len(causes):
+            break  # Further attempts cannot help against the other failures, such as a full disk.
     return failures
 
 
