@@ -33,6 +33,7 @@ RELEASES = (
     "3835ebd9",
     "0bb7c212",
     "79723141",
+    "13d01bf9",
 )
 """The released commits, oldest first. The tests of mixed clusters run each of them too."""
 
