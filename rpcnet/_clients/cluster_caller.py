@@ -125,6 +125,7 @@ class Registry(Protocol):
 
     def snapshot(self) -> RegistrySnapshot: ...
     def crowded(self, now: float) -> Mapping[str, float]: ...
+    def _gossiped_loads(self, now: float) -> Mapping[str, int]: ...
 
 
 class Host(Protocol):
@@ -158,6 +159,7 @@ class ClusterCaller(HedgingCaller):
         "_balancing",
         "_compatibility",
         "_counts",
+        "_gossiped_loads",
         "_has_custom_strategy",
         "_host",
         "_lane_limit",
@@ -195,6 +197,7 @@ class ClusterCaller(HedgingCaller):
         """Whether :meth:`checked_key` still has to give its one warning."""
         self._limit = policy_or_none("limit", limit, LoadLimit)
         self._registry = host.registry
+        self._gossiped_loads = host.registry._gossiped_loads  # noqa: SLF001 - private only for users
         self._compatibility = Compatibility()
         self._active: dict[str, int] = {}
         """The number of attempts in flight, by node id. A node without any has no entry."""
@@ -275,7 +278,8 @@ class ClusterCaller(HedgingCaller):
     def view_of(self, nodes: Nodes, key: str | None = None) -> WorkerView:
         """Return what a balancing strategy may know about these nodes."""
         host = self._host
-        loads = host.endpoint.load_estimator.loads(self._registry.crowded, self.pump.clock.current_time())
+        now = self.pump.clock.current_time()
+        loads = host.endpoint.load_estimator.loads(self._registry.crowded, now, self._gossiped_loads)
         view = self._view
         if view is None or view.nodes is not nodes or view.loads is not loads or view.key != key:
             view = WorkerView(

@@ -71,6 +71,11 @@ class NodeRegistry:
         reports = self._latest(ReportedLoads)
         return {} if reports is None else reports.crowded(len(self.snapshot().workers(None, Selector())), now)
 
+    def _gossiped_loads(self, now: float) -> dict[str, int]:
+        """Return the loads that nodes report by gossip, by node id. The clients of this registry use them."""
+        reports = self._latest(ReportedLoads)
+        return {} if reports is None else reports.calls(now)
+
     def _reported_load(self, node_id: str, now: float) -> int:
         """Return the load that a node reports by gossip; 0 without a current report. ``_builtin/admin.py`` uses it."""
         report = (self._latest(ReportedLoads) or ReportedLoads()).by_node.get(node_id)

@@ -17,13 +17,15 @@ The rules of this file:
 * The scores also give a key a second owner, a third, and so on. If the first owner is crowded, a call *spills over* to
   the next owner that is not. So a hot key spreads over as few workers as it needs (Mirrokni, Thorup and Zadimoghaddam,
   "Consistent Hashing with Bounded Loads", 2018).
+* A node is compared with the *whole* loads of the other nodes (``load_estimator.py``). A client with few keys calls few
+  nodes, and must not take the other nodes for idle.
 """
 
 from __future__ import annotations
 
 import math
 from array import array
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import repeat
@@ -94,12 +96,24 @@ def first_uncrowded(loads: Sequence[int], spill_over: int) -> int:
     total = sum(loads)
     others = len(loads) - 1
     # The owner with the lowest load is at or below the average of the others, so this search always finds an owner.
-    return next(position for position, load in enumerate(loads) if _has_room(load, total, others, spill_over))
+    return next(position for position, load in enumerate(loads) if _has_room(load, total - load, others, spill_over))
 
 
-def _has_room(load: int, total: int, others: int, spill_over: int) -> bool:
+def _has_room(load: int, load_of_others: int, others: int, spill_over: int) -> bool:
     """Return whether ``load < spill_over + 2 * (the average load of the others)``, computed without a division."""
-    return (load - spill_over) * others < 2 * (total - load)
+    return (load - spill_over) * others < 2 * load_of_others
+
+
+def _first_with_room(nodes: Sequence[NodeInfo], workers: WorkerView, spill_over: int) -> NodeInfo:
+    """Return the first of a key's owners that is not crowded, compared with the whole loads of the others."""
+    loads = [workers.load(node.id) for node in nodes]
+    # Both estimates may include the calls of this client, so they are not added.
+    whole = [max(load, workers.loads.whole.get(node.id, 0)) for node, load in zip(nodes, loads, strict=True)]
+    total = sum(whole)
+    for node, load, whole_load in zip(nodes, loads, whole, strict=True):
+        if _has_room(load, total - whole_load, len(nodes) - 1, spill_over):
+            return node
+    return nodes[0]  # Among several nodes, the least loaded always has room. So this node is the only candidate.
 
 
 # This class and `Owners._slots` keep their names, because a pickled `ConsistentHash` contains them.
@@ -178,15 +192,14 @@ class Owners:
         if load < spill_over:  # The owner is not crowded, however idle the others are.
             return owner
         # Add up the calls on all candidates. `workers.active` has this client's calls by node id, and `loads.others`
-        # those of other clients; `repeat(0)` is the default for `get`. Checking the first owner against this total is
-        # far cheaper than ordering all nodes.
+        # those of other clients; `repeat(0)` is the default for `get`. The whole loads are at least as high, so this
+        # cheap check settles most calls.
         total = sum(
             [sum(map(calls.get, buckets.hashes, repeat(0))) for calls in (workers.active, workers.loads.others)]
         )
-        if _has_room(load, total, len(buckets.hashes) - 1, spill_over):
+        if _has_room(load, total - load, len(buckets.hashes) - 1, spill_over):
             return owner
-        nodes = buckets.in_order(bucket)
-        return nodes[first_uncrowded([workers.load(node.id) for node in nodes], spill_over)]
+        return _first_with_room(buckets.in_order(bucket), workers, spill_over)
 
     def _divide(self, nodes: tuple[NodeInfo, ...]) -> _Slots:
         """Create the table of buckets for a new set of candidates, which builds on the table of the previous set."""

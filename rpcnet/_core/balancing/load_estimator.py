@@ -11,6 +11,9 @@ The rules of this file:
 * Gossiped loads are seconds old and the same for every caller. If all callers relied on them, all would pick the node
   that was idle then, which is worse than knowing nothing (Mitzenmacher, "How Useful Is Old Information?", 2000).
   Therefore a gossiped load only counts as far as it exceeds twice the average of the other nodes.
+* By that rule, a node that this client has not called lately looks idle, even if all nodes are equally busy. That must
+  not make the owner of a key look crowded. So there is a second estimate, the *whole* load, in which the gossiped load
+  counts in full. Only ``affinity.py`` reads it.
 * The latency of a node is a geometric mean, because answers may differ by a factor of a hundred. The weight of an
   answer halves every minute. The mean of all nodes is mixed in with the weight of ten answers, so a node without
   answers is average.
@@ -54,6 +57,11 @@ class Loads:
     """Seconds that calls from this program take, by node id; nodes that have not answered recently are missing."""
     usual_latency: float = 0.0
     """The latency of all nodes together; 0 until a node has answered."""
+    whole: Mapping[str, int] = MappingProxyType({})
+    """Like ``others``, but the whole gossiped load replaces an old or missing answer, and not only its excess.
+
+    A gossiped load includes the calls of this client, so they must not be added to this number.
+    """
 
 
 NO_LOADS = Loads()
@@ -81,13 +89,17 @@ class ReportedLoads:
     by_node: Mapping[str, ReportedLoad] = MappingProxyType({})
     """Reports by node id; idle nodes are missing."""
 
+    def calls(self, now: float) -> dict[str, int]:
+        """Return the load of each node whose report has not expired, by node id."""
+        return {node_id: load.calls for node_id, load in self.by_node.items() if load.until >= now}
+
     def crowded(self, n_workers: int, now: float) -> dict[str, float]:
         """Return by how many calls each node exceeds twice the average of the other workers, if it does; by node id.
 
         ``n_workers`` includes the idle workers, which have no report. For example, if three workers have 10, 2 and 0
         calls, the average of the others is 1 for the first worker, so its excess is 10 - 2 * 1 = 8.
         """
-        calls = {node_id: load.calls for node_id, load in self.by_node.items() if load.until >= now}
+        calls = self.calls(now)
         total = sum(calls.values())
         allowed_share = _CROWDED / max(n_workers - 1, 1)  # Of the calls on all other workers together.
         excess = {node_id: count - (total - count) * allowed_share for node_id, count in calls.items()}
@@ -127,6 +139,11 @@ class _Answers:
         self.logarithms = self.weight = 0.0
 
 
+def _weight_of_answer(age: float) -> float:
+    """Return how far the count in an answer of this age is trusted, from 1 down to 0."""
+    return float(0.5 ** (age / _HALF_LIFE))
+
+
 class LoadEstimator:
     """Collects what one program learns about the nodes that it calls.
 
@@ -137,7 +154,7 @@ class LoadEstimator:
         _latencies  _answers, _waiting, and the overall mean  `answered`
 
     "Report" has two senses in this file. ``_reports`` and :meth:`reported` concern the count in an *answer*.
-    :class:`ReportedLoads` has the loads from *gossip*, which only enter here as the argument ``crowded``.
+    :class:`ReportedLoads` has the loads from *gossip*, which only enter here as arguments of :meth:`loads`.
 
     Strategies see both estimates through the read-only views in ``_loads``, so a changed entry shows immediately. There
     is no timer. Instead, :meth:`loads` ages the estimates when they are read:
@@ -149,6 +166,8 @@ class LoadEstimator:
     def __init__(self) -> None:
         self._reports: dict[str, tuple[int, float]] = {}
         """By node id: the count of other clients' calls in its latest answer, and the time of that answer."""
+        self._answered_at: dict[str, float] = {}
+        """By node id: the time of its latest answer, even if ``_reports`` omits that answer because it counts 0."""
         self._others: dict[str, int] = {}
         """By node id: the estimated calls of other clients; idle nodes are missing."""
         self._answers: dict[str, _Answers] = {}
@@ -165,6 +184,7 @@ class LoadEstimator:
 
     def reported(self, node_id: str, others: int, now: float) -> None:
         """Record how many calls a node has in progress for others, according to its latest answer."""
+        self._answered_at[node_id] = now
         if others > 0:
             self._others[node_id] = others
             self._reports[node_id] = (others, now)
@@ -201,21 +221,27 @@ class LoadEstimator:
 
     # --- reading
 
-    def loads(self, crowded: Callable[[float], Mapping[str, float]], now: float) -> Loads:
+    def loads(
+        self,
+        crowded: Callable[[float], Mapping[str, float]],
+        now: float,
+        gossiped: Callable[[float], Mapping[str, int]] = NO_REPORTS.calls,
+    ) -> Loads:
         """Return the estimates for strategies.
 
         Args:
             crowded: returns :meth:`ReportedLoads.crowded` for a time; called only when the estimates are refreshed.
             now: Trio time.
+            gossiped: returns :meth:`ReportedLoads.calls` in the same way.
         """
         # The very first answer has arrived, but `_loads` has no usual latency yet.
         lacks_first_answer = not self._loads.usual_latency and self._weight > 0.0
         if lacks_first_answer or now >= self._refreshed_at + _REFRESH_INTERVAL:
-            self._refresh(crowded(now), now)
+            self._refresh(crowded(now), gossiped(now), now)
         return self._loads
 
-    def _refresh(self, crowded: Mapping[str, float], now: float) -> None:
-        """Compute new estimates; ``crowded`` are the gossiped loads, as far as they count."""
+    def _refresh(self, crowded: Mapping[str, float], gossiped: Mapping[str, int], now: float) -> None:
+        """Compute new estimates. ``gossiped`` has the gossiped loads, and ``crowded`` their excess."""
         if now >= self._faded_at + _FORGET_INTERVAL:
             self._faded_at = now
             self._fade(now)
@@ -223,17 +249,30 @@ class LoadEstimator:
         self._reports = {
             node_id: (count, at) for node_id, (count, at) in self._reports.items() if at > now - _REPORT_LIFETIME
         }
+        self._answered_at = {node_id: at for node_id, at in self._answered_at.items() if at > now - _REPORT_LIFETIME}
         # Mix the count in each node's latest answer with its gossiped load. The older the answer, the less it weighs.
         estimated = dict(crowded)
         for node_id, (count, at) in self._reports.items():
-            weight = 0.5 ** ((now - at) / _HALF_LIFE)
+            weight = _weight_of_answer(now - at)
             estimated[node_id] = count * weight + crowded.get(node_id, 0.0) * (1.0 - weight)
         self._others = {node_id: round(count) for node_id, count in estimated.items() if count > _MAX_IDLE_CALLS}
         # A node is at least as slow as its unanswered call shows.
         for node_id, since in self._waiting.items():
             self._latencies[node_id] = max(self._latencies.get(node_id, 0.0), now - since)
         usual = math.exp(self._logarithms / self._weight) if self._weight else 0.0
-        self._loads = Loads(MappingProxyType(self._others), MappingProxyType(self._latencies), usual)
+        whole = MappingProxyType(self._whole_loads(gossiped, now))
+        self._loads = Loads(MappingProxyType(self._others), MappingProxyType(self._latencies), usual, whole)
+
+    def _whole_loads(self, gossiped: Mapping[str, int], now: float) -> dict[str, int]:
+        """Mix each gossiped load with the count in the latest answer of its node."""
+        whole = {}
+        for node_id, load in gossiped.items():
+            count, reported_at = self._reports.get(node_id, (0, now))
+            answered_at = self._answered_at.get(node_id, -math.inf)
+            from_answer = count * _weight_of_answer(now - reported_at)
+            from_gossip = load * (1.0 - _weight_of_answer(now - answered_at))
+            whole[node_id] = round(from_answer + from_gossip)
+        return whole
 
     def _fade(self, now: float) -> None:
         """Reduce the weight of old measurements, and forget nodes that have not answered for minutes."""

@@ -16,7 +16,8 @@ import pytest
 
 import rpcnet
 from rpcnet._clients.keys import Keys
-from rpcnet._core.balancing.affinity import bucket_of, first_uncrowded, process_order, threshold_in
+from rpcnet._core.balancing.affinity import Owners, bucket_of, first_uncrowded, process_order, threshold_in
+from rpcnet._core.balancing.load_estimator import Loads
 from rpcnet._core.calls import bodies
 from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet._core.schemas.compatibility import changes
@@ -256,6 +257,27 @@ def test_a_crowded_key_goes_where_it_would_go_without_its_owner():
         others = attrs.evolve(view, nodes=tuple(node for node in nodes if node is not owner))
         assert strict.select(crowded) is owner
         assert bounded.select(crowded) is strict.select(others)
+
+
+@pytest.mark.parametrize(
+    ("others", "whole", "place"),
+    [
+        ([20, 0, 0, 0], [20, 16, 16, 16], 0),  # The load is even, but only the owner has answered lately.
+        ([40, 0, 0, 0], [40, 16, 16, 16], 1),
+        ([20, 0, 0, 0], [20, 0, 0, 0], 1),
+        ([60, 50, 0, 0], [60, 50, 8, 8], 1),  # The second owner is judged in the same way as the first.
+        ([60, 50, 0, 0], [60, 50, 0, 0], 2),
+        ([7, 0, 0, 0], [96, 0, 0, 0], 0),  # Gossip never makes an owner look busier.
+        ([20], [20], 0),
+    ],
+)
+def test_an_owner_is_compared_with_the_whole_loads_of_the_others(others, whole, place):
+    names = "abcd"[: len(others)]
+    nodes = tuple(NodeInfo(name, name, "127.0.0.1:1", 1, 0, NodeState.ALIVE) for name in names)
+    order = [node.id for node in Owners()._slots.of(nodes).in_order(bucket_of("key"))]
+    loads = Loads(dict(zip(order, others, strict=True)), whole=dict(zip(order, whole, strict=True)))
+    view = rpcnet.WorkerView(nodes, {}, random.Random(1), key="key", loads=loads)
+    assert rpcnet.ConsistentHash(spill_over=8).select(view).id == order[place]
 
 
 # --- the wire

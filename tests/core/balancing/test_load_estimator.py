@@ -35,6 +35,21 @@ def told(*loads: tuple[str, int], until: float = 100.0, at: float = 0.0) -> Repo
 # --- the calls of others
 
 
+def test_the_whole_gossiped_load_replaces_an_old_or_missing_answer() -> None:
+    estimator = LoadEstimator()
+    gossip = told(("never", 16), ("idle", 16), ("busy", 16))
+    estimator.reported("idle", 0, 0.0)
+    estimator.reported("busy", 20, 0.0)
+    seen = [estimator.loads(nobody, now, gossip.calls) for now in (0.0, 4.0, 60.0, 101.0)]
+    assert [loads.whole for loads in seen] == [
+        {"never": 16, "idle": 0, "busy": 20},
+        {"never": 16, "idle": 8, "busy": 18},
+        {"never": 16, "idle": 16, "busy": 16},
+        {},
+    ]
+    assert [loads.others for loads in seen] == [{"busy": 20}, {"busy": 10}, {}, {}]  # what strategies go by
+
+
 def test_a_reported_load_counts_half_after_four_seconds() -> None:
     estimator = LoadEstimator()
     view = WorkerView((worker("a"),), {"a": 2}, random.Random(1), loads=estimator.loads(nobody, 0.0))

@@ -205,6 +205,27 @@ def test_calls_go_to_the_next_owner_while_the_first_is_crowded_not_ready_or_gone
     run(scenario)
 
 
+@pytest.mark.medium
+@pytest.mark.parametrize("balancing", [None, rpcnet.ConsistentHash(spill_over=8)], ids=["default", "hash"])
+def test_a_client_with_one_key_stays_at_its_owner_while_the_load_is_even(balancing):
+    async def scenario(cluster):
+        nodes = await started(cluster)
+        reader, writer = [member.node for member in await cluster.start(2)]
+        await cluster.converged()
+        desk = rpcnet.ClusterClient(writer, balancing=balancing).stub(Desk)
+        async with contextlib.AsyncExitStack() as stack:
+            for node in nodes * 20:
+                await stack.enter_async_context(reader.stub(Desk, node=node.id).stay("any"))
+            await trio.sleep(20)
+            reached = set()
+            for _ in range(15):
+                reached.add(await desk.who("lobby"))
+                await trio.sleep(1)
+        assert reached == {order_of(writer, "lobby")[0]}
+
+    run(scenario)
+
+
 @pytest.mark.slow
 def test_the_key_of_a_stub_is_not_ignored_silently(caplog):
     class ByKey:
