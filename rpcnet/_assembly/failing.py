@@ -23,7 +23,7 @@ from rpcnet._core.balancing.ejections import ALL_METHODS, Reason
 from rpcnet._core.balancing.failing import FAILING_TAG, FailingMethods, failing_in
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._net.endpoint import CallQueue
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet.errors import Status
 
 log = logging.getLogger("rpcnet.rpc")

@@ -45,7 +45,7 @@ from rpcnet._handlers.service_lifetimes import ServiceLifetimes
 from rpcnet._json.app_arguments import converted_arguments
 from rpcnet._json.services import JsonService, write_json_service
 from rpcnet._net.quic.engines import native_codec
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._net.security.identity import import_security
 from rpcnet._processes.app_metrics import AppMetrics
 from rpcnet._processes.claims import ClaimHolder

@@ -10,7 +10,7 @@ import logging
 from contextlib import suppress
 from typing import Any
 
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._util.log_text import field_text, on_one_line
 from rpcnet._util.logs import access_log, log_access
 from rpcnet.errors import Status, StatusError

@@ -34,7 +34,7 @@ import trio
 
 from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._net.rpc.codec_threads import decode_in_thread
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._types.annotations import parts
 from rpcnet._types.forms import Form
 from rpcnet._util.home_thread import HomeThread

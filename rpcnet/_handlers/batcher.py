@@ -62,7 +62,7 @@ from rpcnet._core.calls.bodies import Affinity
 from rpcnet._core.calls.durations import Durations
 from rpcnet._middleware.instruments import BatchTracer, served_span
 from rpcnet._net.environment import clean_context
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._services.around import AroundCalls
 from rpcnet._services.batched import Batching, split_results
 from rpcnet._services.binding import with_own_defaults

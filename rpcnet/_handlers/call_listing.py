@@ -25,7 +25,7 @@ import attrs
 import trio
 
 from rpcnet._net.environment import current_environment
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 
 from .call_stacks import StackFinder
 from .handler_table import HandlerTable

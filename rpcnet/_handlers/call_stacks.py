@@ -32,7 +32,7 @@ from typing import Any
 
 from trio.lowlevel import Task
 
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._util.context import served_call
 
 from .running import RunningCall, drive

@@ -22,7 +22,7 @@ from contextvars import copy_context
 
 from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._middleware.middleware import sole_error
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._util.context import served_call
 from rpcnet.errors import (
     ApplicationError,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 
 from .active_calls import ActiveCalls
 from .pump import Pump

@@ -28,7 +28,8 @@ from rpcnet._core.calls.bodies import SlotKind, SlotRule
 from rpcnet._core.calls.queue_policy import QueuePolicy
 from rpcnet._core.scheduling.messages import PATIENT_AFTER
 from rpcnet._core.scheduling.slots import Capacity, SlotScheduler
-from rpcnet._net.rpc.server_session import IncomingCall, ServerSession
+from rpcnet._net.rpc.incoming_call import IncomingCall
+from rpcnet._net.rpc.server_session import ServerSession
 from rpcnet.config import RpcConfig
 
 

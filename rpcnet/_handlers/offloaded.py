@@ -19,7 +19,7 @@ from typing import Any
 
 import trio
 
-from rpcnet._net.rpc.server_session import HandlerScope
+from rpcnet._net.rpc.incoming_call import HandlerScope
 from rpcnet._net.udp.deadline_timer import DeadlineTimer
 
 from .capture import Captured

@@ -26,7 +26,7 @@ import trio
 
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.environment import current_environment
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._services.definitions import Schedule
 from rpcnet.errors import RpcNetError, StatusError
 from rpcnet.service import MethodDefinition

@@ -40,7 +40,7 @@ from trio.lowlevel import enable_ki_protection
 from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
 from rpcnet._core.calls.queue_policy import QueuePolicy
 from rpcnet._net.endpoint import CallQueue
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._services.definitions import MethodDefinition
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ResourceExhausted, StatusError, Unavailable

@@ -57,7 +57,8 @@ from rpcnet._core.calls.calls import Returned
 from rpcnet._core.scheduling.messages import Demand, Offer
 from rpcnet._core.scheduling.slots import Actions, Verdict
 from rpcnet._net.endpoint import CallQueue
-from rpcnet._net.rpc.server_session import BOUND, Binding, CallSession, IncomingCall, ServerSession
+from rpcnet._net.rpc.incoming_call import BOUND, Binding, CallSession, IncomingCall
+from rpcnet._net.rpc.server_session import ServerSession
 from rpcnet._net.udp.deadline_timer import DeadlineTimer
 from rpcnet.config import RpcConfig
 from rpcnet.errors import DeadlineExceeded, ProtocolError, ResourceExhausted, StatusError, Unavailable

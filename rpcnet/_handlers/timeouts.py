@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._net.udp.deadline_timer import DeadlineTimer
 from rpcnet._util.context import logged_as
 from rpcnet.errors import DeadlineExceeded

@@ -32,7 +32,7 @@ from rpcnet._handlers.handlers import Invoke, Offload, Owner
 from rpcnet._handlers.method_slots import Usage
 from rpcnet._handlers.timeouts import HandlerTimeouts
 from rpcnet._net.rpc.call_stream import CallStream
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._net.rpc.stream_values import CHUNK
 from rpcnet.errors import ResourceExhausted, RpcNetError, StatusError
 from rpcnet.service import MethodDefinition, Shape

@@ -36,7 +36,7 @@ import trio
 from rpcnet._core.balancing.places import Failure, Places
 from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet._core.codec.typed_arrays import as_parts
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.errors import Status, StatusError
 from rpcnet.service import Shape

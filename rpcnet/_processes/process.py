@@ -63,7 +63,7 @@ from rpcnet._core.codec.spliced import Spliced
 from rpcnet._core.codec.typed_arrays import for_sending
 from rpcnet._handlers.processes.app_metrics import Family
 from rpcnet._net.rpc.call_stream import CallStream
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._services.code import Code, Stamps, has_changed
 from rpcnet._services.loaded import LoadedStatistics
 from rpcnet._util.tracebacks import without_traceback

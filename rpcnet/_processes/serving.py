@@ -49,7 +49,7 @@ from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.host_loop import host_loop
 from rpcnet._net.pump import Corkable
 from rpcnet._net.rpc.call_stream import CallStream
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._services.keys import NEVER
 from rpcnet.config import RpcConfig
 from rpcnet.errors import CallCancelled, ResourceExhausted, StatusError, Unavailable

@@ -33,7 +33,7 @@ Choosing a process:
   other processes.
 * A job waits in the node until a process has room for it (``takers.py``, ``jobs.py``). If ``max_running_handlers`` is
   at most the number of processes, every call waits for a process that has no other call.
-* Each key has its own order of preference among the processes (``placement.py``). Its call goes to the first process in
+* Each key has its own order of preference among the processes (``pool_keys.py``). Its call goes to the first process in
   that order that does not have too many calls. The call waits out a short stall, because its state is in that process.
 * A frozen process does not count as ready. If no other process can take its waiting calls and another node is ready,
   these calls go back to their callers.
@@ -74,14 +74,12 @@ import attrs
 import trio
 from trio.lowlevel import ParkingLot, enable_ki_protection
 
-from rpcnet._core.balancing.affinity import first_uncrowded, process_order
 from rpcnet._core.balancing.ejections import KEYS_STAY
 from rpcnet._handlers.method_slots import Usage
 from rpcnet._handlers.processes.app_metrics import Family
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._services.code import Code
-from rpcnet._services.keys import NEVER
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet._util.hidden import Hidden
 from rpcnet.config import NodeConfig
@@ -97,7 +95,7 @@ from .jobs import PoolJobs, Retry
 from .json_descriptions import JsonDescriptions
 from .launching import Launcher, spawn
 from .logs import log_levels
-from .placement import Placement
+from .pool_keys import PoolKeys
 from .pool_seat import Seat
 from .process import Route, SentCall, State, WorkerProcess, why_not_started
 from .process_socket import Message
@@ -211,7 +209,8 @@ class PoolSupervisor:
         """Counts the room in the *takers* of each method, which are the processes that currently get its calls."""
         self._jobs = PoolJobs(self._takers)
         self._json = JsonDescriptions(self._processes)
-        self._placement = Placement(workers)
+        self.keys = PoolKeys(self._seats)
+        """Finds the process that owns a key."""
         self._reader = SocketReader(needs_task=True)  # a result resumes hooks, which may use anyio
         self._waiting = Counter[str]()
         """The number of calls that wait in the node for a process, by service."""
@@ -221,8 +220,6 @@ class PoolSupervisor:
         self._ready: dict[str, bool] = {}
         """Whether each service is ready, as the node was last told."""
         self._random_states = RandomStates(self.settings.app)
-        self._room_since: dict[WorkerProcess, dict[str, float]] = {}
-        """Since when the cache of each ``@loaded`` method has had room in each process; see ``placement.py``."""
         self._recent_code: BoundedDict[int, Code] = BoundedDict(_MAX_RECENT_CODE)
         """The code of the latest processes, by digest."""
         # The totals of the processes that have ended.
@@ -523,7 +520,7 @@ class PoolSupervisor:
             await process.run(launch, settings, reap)
         finally:
             self._processes.remove(process)
-            self._room_since.pop(process, None)
+            self.keys.forget(process)
             # Add its counters to those of the ended processes. The empty list stands for the running processes.
             self._ended_batches = total_batches([], [self._ended_batches, process.batches])
             self._ended_loaded = total_loaded([], [self._ended_loaded, process.loaded])
@@ -556,11 +553,10 @@ class PoolSupervisor:
         elif message is Message.WORN_OUT:
             self._ask_for_successor(process, *argument)
         elif message is Message.ROOM:  # For each `@loaded` method: the seconds for which its cache has had room.
-            now = trio.current_time()
-            self._room_since[process] = {name: now - idle for name, idle in argument.items() if idle is not None}
+            self.keys.note_room(process, argument)
             return  # this is sent regularly, and nothing waits for it
         elif message is Message.THRASHING:  # The `@loaded` value of a key is evicted and loaded again and again.
-            self._move_key(process, *argument)
+            self.keys.move(process, *argument)
         elif process.state is State.STARTING:  # the only remaining message is READY
             services = process.become_ready(*argument)
             # The contracts are the same, but a reload may have changed docstrings, aliases or constraints.
@@ -746,63 +742,10 @@ class PoolSupervisor:
         """Return the process for a call; None if no process can take the call now."""
         process = None
         if call.affinity:  # The call has a key.
-            process = self._owner(route.service, *call.affinity)
+            process = self.keys.choose(route.service, *call.affinity)
         if process is None:
             process = self._jobs.least_busy(route, self._jobs.retry_of(route, call))
         return None if process is None else self._count_call(process)
-
-    def _owner(self, service: str, key_bucket: int, spill_over: int) -> WorkerProcess | None:
-        """Return the process for a call with a key; None if all processes are down, not ready, or long stalled.
-
-        Args:
-            service: the name of the service.
-            key_bucket: the hash of the key.
-            spill_over: how crowded a process must be for the call to *spill over* to the next one, or ``NEVER``.
-        """
-        if spill_over == NEVER:
-            order = process_order(key_bucket, len(self._seats))  # Such a key never moves.
-        else:
-            order = self._placement.order(service, key_bucket)
-        candidates = []
-        for index in order:
-            process = self._seats[index].current
-            if process is None or process.state is not State.READY or service in process.not_ready:
-                continue
-            if process.stalled_since is None or trio.current_time() - process.stalled_since < KEYS_STAY:
-                candidates.append(process)
-        if service in self._placement.shortages:
-            # A key of this service is evicted again and again, and no cache had room for it (see `_move_key`). A call
-            # that spills over would evict another key's value, so it may only go to a process with room to spare.
-            now = trio.current_time()
-            candidates[1:] = [
-                process
-                for process in candidates[1:]
-                if self._placement.is_spare(service, process.index, self._room_since.get(process, {}), now)
-            ]
-        if not candidates:
-            return None
-        loads = [len(process.calls) for process in candidates]
-        return candidates[first_uncrowded(loads, spill_over)]
-
-    def _move_key(self, source: WorkerProcess, method: str, key_bucket: int, interval: float) -> None:
-        """Move a key whose ``@loaded`` value is evicted and loaded again every ``interval`` seconds in its process.
-
-        The key goes to a process whose cache has room. If there is no such process, the shortage is noted.
-        """
-        service = method.rpartition(".")[0]
-        now = trio.current_time()
-        room_since = {
-            process.index: by_method[method]
-            for process, by_method in self._room_since.items()
-            if method in by_method and _state_of(process) == "ready" and service not in process.not_ready
-        }
-        target = self._placement.move(
-            service, key_bucket, source=source.index, loaded_at=now - interval, room_since=room_since, now=now
-        )
-        if target is not None:
-            log.info("a key of %s moves from %s, where it is often evicted, to process %d", method, source, target)
-        elif not self._placement.has_changed_since(source.index, now - interval):  # Otherwise the report is outdated.
-            self._placement.note_shortage(service, method, interval, now)
 
     def _count_call(self, process: WorkerProcess) -> WorkerProcess:
         """Record that a process gets a call, and return the process."""

@@ -26,7 +26,7 @@ from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._handlers.periodic_calls import PeriodicCalls
 from rpcnet._net.endpoint import Endpoint
-from rpcnet._net.rpc.server_session import Binding, IncomingCall
+from rpcnet._net.rpc.incoming_call import Binding, IncomingCall
 from rpcnet.config import NodeConfig
 from rpcnet.errors import Unavailable
 from rpcnet.events import ClusterEvent, EventsDropped, NodeFailed, NodeLeft, NodeReplaced

@@ -25,7 +25,8 @@ import trio
 
 from rpcnet._core.addresses import format_address
 from rpcnet._net.rpc.client_session import ClientSession
-from rpcnet._net.rpc.server_session import IncomingCall, ServerSession
+from rpcnet._net.rpc.incoming_call import IncomingCall
+from rpcnet._net.rpc.server_session import ServerSession
 from rpcnet._util.bounded_dict import BoundedDict
 
 Call = TypeVar("Call")

@@ -44,7 +44,7 @@ from rpcnet._core.calls.calls import OutgoingCalls, Returned
 from rpcnet._handlers.periodic_calls import is_own_call
 from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._net.rpc.expiries import Expiries, Expiry
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._services.definitions import BUILTIN_PREFIX
 from rpcnet._simulator.net.patching import assigned
 from rpcnet._simulator.traces.recorder import MAX_ENTRIES

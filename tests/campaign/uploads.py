@@ -24,7 +24,8 @@ import trio
 
 import rpcnet
 from campaign.seeds import chosen_seeds
-from rpcnet._net.rpc.server_session import IncomingCall, ServerSession
+from rpcnet._net.rpc.incoming_call import IncomingCall
+from rpcnet._net.rpc.server_session import ServerSession
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
 
 JOBS, NODES, ROUND_TRIP = 24, 2, 0.04

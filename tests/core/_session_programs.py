@@ -24,7 +24,8 @@ from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.client_session import ClientSession
-from rpcnet._net.rpc.server_session import IncomingCall, ServerSession, StateRequest
+from rpcnet._net.rpc.incoming_call import IncomingCall
+from rpcnet._net.rpc.server_session import ServerSession, StateRequest
 from rpcnet._net.rpc.session import InboundStream, Session
 from rpcnet._net.rpc.stream_values import send_values
 from rpcnet.config import RpcConfig

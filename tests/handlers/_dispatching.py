@@ -22,7 +22,7 @@ from rpcnet._handlers.handlers import Handler, Start
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.pump import Corkable
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet.call import CallHost
 from rpcnet.errors import (
     CallCancelled,

@@ -12,7 +12,7 @@ from _dispatching import counts_of, open_harness, quick, slow
 from trio.testing import MockClock
 
 from rpcnet._handlers.loop_watch import LoopWatch
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._util.context import inherited_deadline
 from rpcnet.errors import (
     Internal,

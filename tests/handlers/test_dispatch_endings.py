@@ -12,7 +12,7 @@ import trio.testing
 from _dispatching import Work, new_harness, open_harness, quick, slow
 from trio.testing import MockClock
 
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet.errors import (
     CallCancelled,
     DeadlineExceeded,

@@ -20,7 +20,7 @@ from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._handlers.threads import handler_threads
 from rpcnet._net.callback_loop import current_callback_loop, run_with_callbacks
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 
 PLAIN, ASYNC = 0, 1
 

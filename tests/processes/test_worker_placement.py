@@ -104,7 +104,7 @@ async def test_calls_still_spill_over_after_a_move_has_ended_the_thrashing(monke
         [pool] = node._assembly._processes._supervisors
         for name in [moved, staying] * 2:
             await zoo.run(name)
-        await until(lambda: len(pool._room_since) == 3)  # Each process has reported its room.
+        await until(lambda: len(pool.keys._room_since) == 3)  # Each process has reported its room.
         # The third load of the first model moves its key. The third load of the other model is reported after the move.
         for name in [moved, staying]:
             await zoo.run(name)

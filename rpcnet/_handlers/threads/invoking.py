@@ -32,7 +32,7 @@ from rpcnet._handlers.errors import note_failure
 from rpcnet._handlers.handlers import Invoke, Offload
 from rpcnet._handlers.shedding import no_thread
 from rpcnet._handlers.timeouts import HandlerTimeouts
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._net.rpc.stream_values import ReceivedValues, send_from_thread
 from rpcnet._services.around import Around
 from rpcnet._services.thread_streams import ValuesForThread
