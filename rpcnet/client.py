@@ -137,7 +137,9 @@ class ClusterClient:
         self._by_name = MethodsByName(host.config)
         self._has_warned_of_processes = False
         """Whether :meth:`call_all_workers` has warned that it reaches only one process on each node."""
-        self.workers: WorkerRegistry = WorkerRegistry(host.registry, self._caller.choose_among, self._caller.view_of)
+        self.workers: WorkerRegistry = WorkerRegistry(
+            host.registry, self._caller.choose_among, self._caller.view_of, host.endpoint.pump.clock.current_time
+        )
         """The nodes that serve something, and how many calls of this client are in flight on each."""
 
     if not TYPE_CHECKING:  # so that type checkers still report misspelt names

@@ -86,11 +86,11 @@ from rpcnet._core.scheduling.load_limit import LoadLimit
 from rpcnet._middleware.middleware import Middleware
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.client_session import ClientSession
-from rpcnet._services.keys import NEVER, key_text
+from rpcnet._services.keys import NEVER, checked_key
 from rpcnet._tasks.channels.subscriptions import Listeners
 from rpcnet._util.checks import policy_or_none
 from rpcnet._util.context import served_call
-from rpcnet.errors import ConfigError, NoWorkers, ResourceExhausted, StatusError, Unavailable
+from rpcnet.errors import NoWorkers, ResourceExhausted, StatusError, Unavailable
 from rpcnet.events import NodeInfo
 
 from .attempt import Attempt
@@ -259,10 +259,10 @@ class ClusterCaller(HedgingCaller):
         Raises:
             ConfigError: the value cannot be used as a key.
         """
-        text = key_text(key)
-        if key is not None and text is None:
-            raise ConfigError(f"key = {key!r:.60}: must be a str, an int, bytes, a UUID or a member of an enum")
-        if key is not None and self._warns_of_keys:
+        if key is None:
+            return None
+        text = checked_key(key)
+        if self._warns_of_keys:
             self._warns_of_keys = False
             logger.warning(
                 "key= does not choose the node with the strategy %s: use the default strategy or ConsistentHash, or "

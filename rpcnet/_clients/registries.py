@@ -13,9 +13,12 @@ from typing import ParamSpec, get_args
 
 import trio
 
+from rpcnet._core.balancing.affinity import owners_of
 from rpcnet._core.balancing.balancing import WorkerView
+from rpcnet._core.balancing.ejections import KEYS_STAY
 from rpcnet._core.balancing.load_estimator import ReportedLoads
 from rpcnet._core.registry.snapshots import RegistrySnapshot
+from rpcnet._services.keys import checked_key
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.channels.subscriptions import EventStream, SubscriptionHub
 from rpcnet._util.blocks import Block
@@ -23,6 +26,7 @@ from rpcnet._util.checks import flattened
 from rpcnet.errors import ConfigError, NoWorkers
 from rpcnet.events import ClusterEvent, NodeInfo, NodeState
 from rpcnet.selectors import Selector
+from rpcnet.service import definition_of
 
 P = ParamSpec("P")
 
@@ -160,18 +164,20 @@ class WorkerRegistry:
     Get it from ``node.workers`` or ``client.workers``. Each ``node_id`` may also be the name of a node.
     """
 
-    @_internal(3, "use node.workers, or ClusterClient(node, balancing=strategy).workers")
+    @_internal(4, "use node.workers, or ClusterClient(node, balancing=strategy).workers")
     def __init__(
         self,
         registry: NodeRegistry,
         choose: Callable[[tuple[NodeInfo, ...]], NodeInfo],
         view: Callable[[tuple[NodeInfo, ...]], WorkerView],
+        now: Callable[[], float] = trio.current_time,
     ) -> None:
         self._registry = registry
         self._choose = choose  # Applies the client's balancing strategy.
         # Returns what that strategy may know, given the workers to choose from. The result can also be asked about any
         # other node, so the methods below pass no workers.
         self._view = view
+        self._now = now  # A client passes a function that works in any thread.
 
     def workers(self, where: str | Selector = "") -> tuple[NodeInfo, ...]:
         """Return the matching nodes that serve something: the alive ones or, if there are none, the suspected ones."""
@@ -193,6 +199,28 @@ class WorkerRegistry:
         if not workers:
             raise NoWorkers(f"no live node serves anything where {str(where)!r}")
         return self._choose(workers)
+
+    def owners(
+        self, service: Callable[..., object] | str, key: object, where: str | Selector = ""
+    ) -> tuple[NodeInfo, ...]:
+        """Return the nodes among which the keys of a service are divided, in the order of one key.
+
+        The first node owns the key, and the second node gets the key if the owner fails. The result is empty if no node
+        serves the service. It only depends on the registry, and not on load or on the outcomes of this client's calls.
+        Any task or thread may call this method.
+
+        Args:
+            service: a class decorated with :func:`rpcnet.service`, or the name of a service.
+            key: a str, an int, bytes, a UUID or a member of an enum.
+            where: the selector of the calls with this key.
+
+        Raises:
+            ConfigError: the class is not a service, the value cannot be a key, or the selector is malformed.
+        """
+        name = service if isinstance(service, str) else definition_of(service).name
+        text = checked_key(key)
+        candidates = self._registry.snapshot().key_owners(name, Selector.parse(where), self._now() - KEYS_STAY)
+        return owners_of(text, candidates)
 
     def active_calls(self, node_id: str) -> int:
         """Return how many calls of the client are in flight on a worker."""

@@ -125,6 +125,19 @@ def key_text(value: object) -> str | None:
     return None
 
 
+def checked_key(key: object) -> str:
+    """Return a key that the application has passed by itself, as a string.
+
+    Raises:
+        ConfigError: the value cannot be a key.
+    """
+    text = key_text(key)
+    if text is None:
+        shown = "an int with too many digits" if isinstance(key, int) else f"{key!r:.60}"  # Its repr would raise.
+        raise ConfigError(f"key = {shown}: must be a str, an int, bytes, a UUID or a member of an enum")
+    return text
+
+
 def _field(value: Any, name: str) -> object:
     """Return a field of an object or a dict; ``_OMITTED`` if the field is missing.
 

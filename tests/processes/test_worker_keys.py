@@ -18,7 +18,7 @@ import rpcnet
 import rpcnet.ext.asyncio
 import rpcnet.ext.sync
 from rpcnet._core.balancing.affinity import bucket_of, process_order
-from rpcnet._processes import supervisor
+from rpcnet._processes import pool_keys, supervisor
 from rpcnet.ext.gateway import Gateway, GatewayLimits
 
 pytestmark = needs_workers
@@ -29,7 +29,12 @@ CUSTOMERS = [uuid.UUID(int=0xABC + number) for number in range(12)]
 @pytest.fixture(autouse=True)
 def patient_with_stalls(monkeypatch):
     monkeypatch.setattr(supervisor, "_LONG_STALL", PATIENCE)
-    monkeypatch.setattr(supervisor, "KEYS_STAY", PATIENCE)
+    set_keys_stay(monkeypatch, PATIENCE)
+
+
+def set_keys_stay(monkeypatch, seconds):
+    for module in (supervisor, pool_keys):
+        monkeypatch.setattr(module, "KEYS_STAY", seconds)
 
 
 def owners(keys, workers=2):
@@ -151,7 +156,7 @@ async def test_calls_go_to_the_next_process_while_the_owner_is_crowded_not_ready
             with gil_held(), monkeypatch.context() as patch:
                 nursery.start_soon(rooms.block, "hot")
                 await sign("hot")
-                patch.setattr(supervisor, "KEYS_STAY", 0.1)
+                set_keys_stay(patch, 0.1)
                 await expect(second)
         await reaches(owner)
 

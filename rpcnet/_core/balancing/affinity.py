@@ -74,6 +74,12 @@ def _order(bucket: int, hashes: Sequence[int]) -> array[int]:
     return array("i", sorted(range(len(scores)), key=scores.__getitem__, reverse=True))
 
 
+def owners_of(key: str, nodes: Sequence[NodeInfo]) -> tuple[NodeInfo, ...]:
+    """Return nodes in the order of a key, the owner first. Unlike :class:`Owners`, this is safe in any thread."""
+    order = _order(bucket_of(key), [_hash_of(node.id) for node in nodes])
+    return tuple([nodes[index] for index in order])
+
+
 @lru_cache(maxsize=_MAX_PROCESS_ORDERS)
 def process_order(bucket: int, count: int) -> Sequence[int]:
     """Return the indices of a node's worker processes, the owner of a bucket first."""

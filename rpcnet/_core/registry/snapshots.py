@@ -202,14 +202,15 @@ class RegistrySnapshot:
         if not recent_suspects or self._ready is None:  # `ready_workers` has set `_ready`; that test is for mypy.
             return ready
         key = (service, where, recent_suspects)
-        if key not in self._ready:
+        owners = self._ready.get(key)
+        if owners is None:
             nodes = [
                 node
                 for node in self.all_workers(service, where)
                 if node.state is NodeState.ALIVE or node.id in recent_suspects
             ]
-            self._ready[key] = ready_first(tuple(nodes), service) or ready
-        return self._ready[key]
+            owners = self._ready[key] = ready_first(tuple(nodes), service) or ready
+        return owners
 
     def _select(self, service: str | None, where: Selector) -> tuple[NodeInfo, ...]:
         return best_of(self.all_workers(service, where))

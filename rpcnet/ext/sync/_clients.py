@@ -437,8 +437,31 @@ class Connection(_Client):
         return client.call(method, *args)
 
 
+class _Workers:
+    """What a blocking client has of :class:`rpcnet.WorkerRegistry`."""
+
+    def __init__(self, run: Callable[[str, Callable[[Any], Any]], Any]) -> None:
+        self._run = run
+
+    def owners(
+        self, service: Callable[..., object] | str, key: object, where: str | Selector = ""
+    ) -> tuple[NodeInfo, ...]:
+        """Return the owners of a key, as :meth:`rpcnet.WorkerRegistry.owners` does; connect if necessary."""
+
+        async def read(client: Any) -> Any:
+            return client.workers.owners(service, key, where)
+
+        owners: tuple[NodeInfo, ...] = self._run("reading the owners of a key", read)
+        return owners
+
+
 class ClusterClient(_Client):
     """A blocking client of a cluster; made by :func:`connect_cluster` and :func:`current_node`."""
+
+    @property
+    def workers(self) -> _Workers:
+        """Has the method ``owners`` of :class:`rpcnet.WorkerRegistry`: ``client.workers.owners(Chat, "lobby")``."""
+        return _Workers(self._run)
 
     def stub(
         self,
