@@ -125,6 +125,8 @@ class StatusError(RpcNetError):
     For example, a handler calls another service with an invalid argument, and does not catch the error. That rejected
     call has no entry in ``hops``, so the error would otherwise look like the handler's own.
     """
+    key_has_moved: bool = False
+    """Whether a node has ended the call because of ``end_if_moved``. That is not a fault of the node."""
 
     def __init__(
         self,
@@ -239,7 +241,7 @@ class Internal(StatusError):
 
 
 class Unavailable(StatusError):
-    """The node is unreachable or draining, or the connection was lost during the call.
+    """The node is unreachable or draining, the connection was lost during the call, or the call's key has moved.
 
     If ``never_ran`` is True, no handler can have run, and a retry on another node is always safe. Otherwise, retry only
     idempotent methods.

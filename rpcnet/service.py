@@ -150,6 +150,7 @@ def rpc(
     allow: str | Selector | None = None,
     key: str | None = None,
     spill_over: float | None = None,
+    end_if_moved: bool = False,
     concurrency: int | None = None,
     timeout: float | None = None,
 ) -> _Decorator: ...
@@ -162,6 +163,7 @@ def rpc(
     allow: str | Selector | None = None,
     key: str | None = None,
     spill_over: float | None = None,
+    end_if_moved: bool = False,
     concurrency: int | None = None,
     timeout: float | None = None,
 ) -> _AsyncioDecorator: ...
@@ -177,6 +179,7 @@ def rpc(
     allow: str | Selector | None = None,
     key: str | None = None,
     spill_over: float | None = None,
+    end_if_moved: bool = False,
     concurrency: int | None = None,
     timeout: float | None = None,
 ) -> Callable[..., Any]:
@@ -213,6 +216,9 @@ def rpc(
         spill_over: how busy the process that owns a key must be before calls go to the key's next owner. Its calls must
             exceed twice the average of the other owners by this number; ``math.inf`` for never. The default is 8, or
             the size of a batch if that is larger.
+        end_if_moved: whether a call ends with ``Unavailable``, and its handler is cancelled, as soon as its node or
+            worker process no longer owns its key. A subscriber can then call again, and reaches the new owner. It needs
+            ``key`` and ``spill_over=math.inf``. It is not a part of the contract, so an override may add it.
         concurrency: how many calls of the method may run concurrently in each process. Further calls wait at their
             callers until some node can start them. It is not a part of the contract, so an override may change it.
         timeout: seconds that the handler may run; waiting for a slot, a thread or a batch does not count. It is then
@@ -223,7 +229,8 @@ def rpc(
             column.
     """
     mark = functools.partial(_mark, idempotent=idempotent, raises=raises, asyncio=asyncio, allow=allow)
-    mark = functools.partial(mark, key=key, spill_over=spill_over, concurrency=concurrency, timeout=timeout)
+    mark = functools.partial(mark, key=key, spill_over=spill_over, end_if_moved=end_if_moved)
+    mark = functools.partial(mark, concurrency=concurrency, timeout=timeout)
     return mark if method is None else mark(method)
 
 
@@ -236,6 +243,7 @@ def _mark(
     allow: Any,
     key: Any,
     spill_over: Any,
+    end_if_moved: bool,
     concurrency: Any,
     timeout: Any,
 ) -> Callable[..., Any]:
@@ -248,7 +256,7 @@ def _mark(
     declines_asyncio = asyncio is False  # As opposed to None, which means that the option was not given.
     if asyncio is None:
         asyncio = False
-    for option, value in (("idempotent", idempotent), ("asyncio", asyncio)):
+    for option, value in (("idempotent", idempotent), ("asyncio", asyncio), ("end_if_moved", end_if_moved)):
         if not isinstance(value, bool):
             raise ConfigError(f"rpc: {option} = {value!r} of {name}: must be True or False")
     if not isinstance(raises, (list, tuple)) or not all(map(_is_declarable, raises)):
@@ -263,7 +271,18 @@ def _mark(
         raise ConfigError(f"rpc: {name}: timeout = {timeout!r}: must be a positive number of seconds, or None")
     if timeout is not None:
         timeout = float(timeout)
-    mark = Mark(idempotent, tuple(raises), asyncio, selector, key, spill_over, declines_asyncio, concurrency, timeout)
+    mark = Mark(
+        idempotent,
+        tuple(raises),
+        asyncio,
+        selector,
+        key,
+        spill_over,
+        declines_asyncio,
+        concurrency,
+        timeout,
+        end_if_moved,
+    )
     setattr(method, _MARK, mark)
     # `awaitable` may run another decorator's plain `def` in a thread of Trio, unless the method runs under asyncio.
     return direct(awaitable(method, asyncio=asyncio))

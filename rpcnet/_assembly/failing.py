@@ -98,6 +98,8 @@ class FailureAnnouncer:
             was_announced = number in methods.announced
             if not call.may_have_run or self._table().is_builtin(call):
                 return  # Only failures of the application's handlers count.
+            if call.early_answer is not None and call.early_answer.key_has_moved:
+                return  # A healthy node loses keys too.
             if methods.failed(number, call.session.peer_name, trio.current_time()):  # True if the tag has to change.
                 self._changed.set()
                 if not was_announced and (handler := self._table().get(number)) is not None:

@@ -120,6 +120,7 @@ class ProcessPools:
                     on_described=self._add_methods,
                     # The node replaces `table.offer_slots` when it begins to serve, so it is looked up at each call.
                     offer_slots=lambda: self._table.offer_slots(),  # noqa: PLW0108 - see above
+                    review_keys=self._table.moved_keys.review,
                     set_ready=self._health.set_ready,
                     is_ready_elsewhere=self._is_ready_elsewhere,
                 )

@@ -37,9 +37,9 @@ def warn_of_processes(endpoint: Endpoint, target: Target, nodes: Sequence[NodeIn
     for node in nodes:
         session = endpoint.session(node.address, node.name)
         entry = None if session is None else session.methods.get(target.name)
-        # The number of processes is inferred. `takes_key` shows that the method runs in worker processes, because only
-        # then does the node want a call's routing key. Each process has at least one slot (the capacity for one call),
-        # so a single slot means a single process.
+        # The number of processes is inferred. `takes_key` shows that the method runs in worker processes, because its
+        # other cause, `end_if_moved`, is not for calls of all workers. Each process has at least one slot (the capacity
+        # for one call), so a single slot means a single process.
         if entry is not None and entry.takes_key and (entry.slots is None or entry.slots.slots > 1):
             log.warning(
                 "call_all_workers makes one call per node, so %s has reached only one worker process of %s; "

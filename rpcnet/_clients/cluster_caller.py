@@ -628,8 +628,8 @@ class ClusterCaller(HedgingCaller):
     def _places_on(self, target: Target, node: NodeInfo) -> int:
         """Return in how many processes a node may run a job, at most."""
         entry = self.watch.entry_of(target, node)
-        # `takes_key` shows that the method runs in worker processes, since only then does the node want to receive a
-        # call's key. Each of these processes has at least one slot, so the slots bound their number.
+        # `takes_key` shows that the method runs in worker processes, since a job has no key that could move.
+        # Each of these processes has at least one slot, so the slots bound their number.
         if entry is not None and entry.slots is not None and entry.takes_key:
             return max(entry.slots.slots, 1)
         return 1

@@ -233,6 +233,14 @@ class Stalled(Signal):
     handler: str | None = None
 
 
+# --- from the registry to the RPC server
+
+
+@attrs.frozen
+class RegistryChanged(Signal):
+    """The registry has posted a new snapshot, in which keys may have other owners."""
+
+
 # --- from the node
 
 

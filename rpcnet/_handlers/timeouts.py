@@ -102,9 +102,9 @@ class HandlerTimeouts:
             # A node answers the caller now. A worker process only answers its node when the handler has ended.
             is_node = self.tell_node is None
             if is_node:
-                call.session.refuse(call, timeout_error(running))
-                call.is_answered = True
-            call.cancel()
+                call.end_early(timeout_error(running))
+            else:
+                call.cancel()
         self._due = max(due, now + _RESOLUTION)
 
 

@@ -45,6 +45,7 @@ def describe(definition: ServiceDefinition) -> Described:
         "allow": allow,
         "concurrency": {name: method.concurrency for name, method in definition.methods.items()},
         "service_concurrency": definition.concurrency,
+        "end_if_moved": [name for name, method in definition.methods.items() if method.end_if_moved],
         "json": json,
         "periodic": {name: _fields(method.schedule) for name, method in definition.periodic.items() if method.schedule},
     }
@@ -75,6 +76,7 @@ def definition_from(described: Described) -> ServiceDefinition:
             allow=None if allow is None else Selector.parse(allow),
             concurrency=described.get("concurrency", {}).get(name),
             service_concurrency=described.get("service_concurrency"),
+            end_if_moved=name in described.get("end_if_moved", ()),
         )
     schedules = described.get("periodic", {}).items()
     periodic = {name: periodic_definition(described["name"], name, Schedule(*fields)) for name, fields in schedules}
@@ -121,6 +123,7 @@ def _methods(services: Iterable[Described]) -> dict[str, object]:
             method.get("key"),
             service.get("concurrency", {}).get(name),
             service.get("service_concurrency"),
+            name in service.get("end_if_moved", ()),
         )
         for position, service in enumerate(services)
         for name, method in service["methods"].items()

@@ -118,6 +118,14 @@ class Forwarder:
         """Return the load and the capacity of the pool for this method."""
         return self.pool.usage(self._route)
 
+    def is_in_wrong_process(self, call: IncomingCall) -> bool:
+        """Return whether a call is in one worker process, while another process owns its key."""
+        if call.process is None or call.affinity is None:
+            return False
+        key_bucket, _ = call.affinity
+        owner = self.pool.keys.fixed_owner(self._route.service, key_bucket)
+        return owner is not None and owner is not call.process  # Without an owner, any process may serve the key.
+
     def invoking(self, capture: Capture[T]) -> Invoke[T]:
         """Return a function that passes a call on in a task.
 

@@ -65,6 +65,10 @@ class PoolKeys:
         loads = [len(process.calls) for process in candidates]
         return candidates[first_uncrowded(loads, spill_over)]
 
+    def fixed_owner(self, service: str, key_bucket: int) -> WorkerProcess | None:
+        """Return the process that owns a key which never spills over; None if no process can own it now."""
+        return self.choose(service, key_bucket, NEVER)
+
     def _candidates(self, service: str, order: Sequence[int]) -> list[WorkerProcess]:
         """Return the processes that may own keys of a service, in the given order of their seats."""
         candidates = []

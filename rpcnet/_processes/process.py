@@ -576,6 +576,7 @@ class WorkerProcess:
             key = key_bucket << 16 | spill_over
             # `issued` is now the claim of this call. `has_keyed_backlog` checks whether the process has read it.
             self._last_keyed_claim = self._claims.issued
+            call.process = self
         prefix = header(call, claim).encode()
         request: object = call.body
         if type(request) is Spliced:  # Parts of the arguments are in shared memory, and are passed as descriptors.
@@ -734,6 +735,8 @@ class WorkerProcess:
         self.cancelled.pop(call_id, None)
         self.jobs.pop(call_id, None)
         sent = self.calls.pop(call_id)
+        if sent.call.process is self:
+            sent.call.process = None
         self._count(sent.route, -1)
         return sent.response
 

@@ -129,6 +129,7 @@ class PoolSupervisor:
         draining: set when the node rejects new calls.
         on_described: called once with the services, before the node starts.
         offer_slots: tells the node that there may be room for more calls, which the node offers to its callers.
+        review_keys: tells the node that keys may have moved to other processes.
         set_ready: takes whether a service is ready, and its name.
         is_ready_elsewhere: returns whether another node is ready for a service.
     """
@@ -163,6 +164,7 @@ class PoolSupervisor:
         draining: trio.Event,
         on_described: Callable[[PoolSupervisor, Sequence[Described]], None],
         offer_slots: Callable[[], None],
+        review_keys: Callable[[], None],
         set_ready: Callable[[bool, str], None],
         is_ready_elsewhere: Callable[[str], bool],
     ) -> None:
@@ -176,6 +178,7 @@ class PoolSupervisor:
         self._draining = draining
         self._on_described = on_described
         self._offer_slots = offer_slots
+        self._review_keys = review_keys
         self._set_ready = set_ready
         self._is_ready_elsewhere = is_ready_elsewhere
         self._is_executor = settings._is_executor  # noqa: SLF001 - a pool and its supervisor are one component
@@ -389,6 +392,7 @@ class PoolSupervisor:
         self._room.unpark_all()
         if self._node is None or self._is_closing:
             return
+        self._review_keys()
         if self._is_executor:
             self._offer_slots()  # Callers should hear of a successor as soon as the old process has ended.
         serving = [process for process in self._processes if process.state is State.READY and not process.is_frozen]

@@ -45,7 +45,7 @@ from .batched import batching_of, item_annotations
 from .binding import default_of, misplaced
 from .definitions import Kind, MethodDefinition, Parameter, Requirement, Shape
 from .direct import answers_with_stream, is_covered, streams_from_thread, written
-from .keys import DEFAULT_SPILL_OVER, MAX_SPILL_OVER, KeyRule, key_rule, threshold_of
+from .keys import DEFAULT_SPILL_OVER, MAX_SPILL_OVER, NEVER, KeyRule, key_rule, threshold_of
 
 logger = logging.getLogger("rpcnet.rpc")
 
@@ -75,6 +75,8 @@ class Mark:
     """How many calls of the method may run concurrently in one process."""
     timeout: float | None = None
     """Seconds that the handler may run."""
+    end_if_moved: bool = False
+    """Whether a call ends when its key gets another owner."""
 
 
 class _StreamParameter(NamedTuple):
@@ -131,6 +133,9 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
     _check_errors(mark.raises, where)
     kind = _kind(function, shape, mark, where)
     _check_streams(hints, kind, where)
+    key = _key(function, parameters, mark, where)
+    if mark.end_if_moved:
+        _check_fixed_owner(key, where)
     return MethodDefinition(
         name=name,
         service_name=service_name,
@@ -145,11 +150,12 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
         requests_name="" if stream is None else stream.parameter.name,
         requests_index=None if stream is None else stream.position,
         first_keyword=_first_keyword(function),
-        key=_key(function, parameters, mark, where),
+        key=key,
         annotations=_full_annotations(function, names, where),
         doc=function.__doc__ or "",
         concurrency=_concurrency(function, mark.concurrency, where),
         timeout=mark.timeout,
+        end_if_moved=mark.end_if_moved,
     )
 
 
@@ -179,6 +185,16 @@ def _key(function: Callable[..., Any], parameters: Sequence[Parameter], mark: Ma
         for parameter in parameters
     }
     return key_rule(mark.key, threshold, choices, where)
+
+
+def _check_fixed_owner(key: KeyRule | None, where: str) -> None:
+    """Reject ``end_if_moved`` for a method whose calls may go to other places than the owner of a key."""
+    if key is None:
+        raise ConfigError(f"{where}: end_if_moved is for a method with key= and spill_over=math.inf")
+    if key.spill_over != NEVER:
+        raise ConfigError(
+            f"{where}: end_if_moved needs spill_over=math.inf, because it would end the calls that spill over"
+        )
 
 
 def check_name(name: object, where: str) -> None:
@@ -481,8 +497,12 @@ def check_override(cls: type, contract: type, method: MethodDefinition, marks: S
     allow = functools.reduce(both, [each.allow for each in marks], method.allow)
     concurrency = next((each.concurrency for each in marks if each.concurrency is not None), method.concurrency)
     timeout = next((each.timeout for each in marks if each.timeout is not None), method.timeout)
+    concurrency = _concurrency(function, concurrency, where)
+    end_if_moved = method.end_if_moved or any(mark.end_if_moved for mark in marks)
+    if end_if_moved:
+        _check_fixed_owner(method.key, where)
     return attrs.evolve(
-        method, kind=kind, allow=allow, concurrency=_concurrency(function, concurrency, where), timeout=timeout
+        method, kind=kind, allow=allow, concurrency=concurrency, timeout=timeout, end_if_moved=end_if_moved
     )
 
 

@@ -14,7 +14,8 @@ from trio.lowlevel import enable_ki_protection
 
 from rpcnet._core.balancing.load_estimator import NO_REPORTS, ReportedLoads
 from rpcnet._core.common_signals import LoadReported
-from rpcnet._core.registry.snapshots import RegistryMachine
+from rpcnet._core.registry.snapshots import RegistryMachine, RegistrySnapshot
+from rpcnet._core.signals import RegistryChanged
 from rpcnet.events import (
     ClusterEvent,
     EventsDropped,
@@ -57,7 +58,7 @@ class RegistryTask:
 
     Args:
         bus: the node's bus. The task receives the events for applications and ``LoadReported``, and posts
-            ``RegistrySnapshot`` and ``ReportedLoads``.
+            ``RegistrySnapshot`` and ``ReportedLoads``. It publishes ``RegistryChanged`` after each new snapshot.
         hub: the application's subscriptions.
         is_restart: whether a previous registry task of this node failed; subscribers are told that they may have missed
             an event.
@@ -90,7 +91,14 @@ class RegistryTask:
     def _reset_from_membership(self) -> None:
         """Replace the state with the nodes in the latest snapshot of the membership task."""
         self._machine.reset(nodes_of(self._bus), trio.current_time())
-        self._bus.post(self._machine.snapshot())
+        self._post_snapshot()
+
+    def _post_snapshot(self) -> None:
+        """Post and announce the snapshot of the current state, if it is new."""
+        snapshot = self._machine.snapshot()
+        if snapshot is not self._bus.latest(RegistrySnapshot):
+            self._bus.post(snapshot)
+            self._bus.publish(RegistryChanged(at=trio.current_time()))
 
     def _take(self, events: Sequence[ClusterEvent]) -> None:
         """Apply a batch of events, post the new snapshots, and then forward the events to the subscribers."""
@@ -99,7 +107,7 @@ class RegistryTask:
                 self._reset_from_membership()
             else:
                 self._machine.apply(event)
-        self._bus.post(self._machine.snapshot())
+        self._post_snapshot()
         loads = self._bus.latest(ReportedLoads) or NO_REPORTS
         updated = loads.after(*events)
         if updated is not loads:

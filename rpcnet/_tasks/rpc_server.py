@@ -1,10 +1,12 @@
 """The RPC-server task: serves the incoming calls of a node, and connects the RPC layer with membership.
 
-It has three jobs:
+It has four jobs:
 
 * It owns the ``Dispatcher`` (``_handlers/dispatch.py``), which takes calls from the port's queue and runs the handlers.
 * When membership reports that a node has failed, left or restarted, it closes the connections to that node. So calls
   that wait for the node end immediately, instead of after a timeout.
+* When the registry changes or the node drains, it has the calls ended whose keys have moved, if their methods ask for
+  that (``_handlers/moved_keys.py``).
 * It tells membership and the failure detector what the RPC layer observes: this node's load, which peers were heard on
   a connection, which peers cannot be dialled, and which handlers block the event loop.
 """
@@ -17,9 +19,12 @@ from collections.abc import Mapping
 import trio
 from trio.lowlevel import enable_ki_protection
 
+from rpcnet._core.balancing.affinity import Owners
+from rpcnet._core.balancing.ejections import KEYS_STAY
 from rpcnet._core.balancing.redialling import DialKey
 from rpcnet._core.membership.load_gossip import LoadMeter
-from rpcnet._core.signals import LoadChanged, PeerHeard, PeerUnreachable, Stalled
+from rpcnet._core.registry.snapshots import RegistrySnapshot
+from rpcnet._core.signals import LoadChanged, PeerHeard, PeerUnreachable, RegistryChanged, Stalled
 from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.handlers import Handler
@@ -30,10 +35,12 @@ from rpcnet._net.rpc.incoming_call import Binding, IncomingCall
 from rpcnet.config import NodeConfig
 from rpcnet.errors import Unavailable
 from rpcnet.events import ClusterEvent, EventsDropped, NodeFailed, NodeLeft, NodeReplaced
+from rpcnet.selectors import Selector
 
 from .bus import Bus
 from .channels.snapshots import nodes_of
 
+_ANY_NODE = Selector()
 _BUSY_INTERVAL = 0.1
 """Seconds between two measurements of the load while the node has work."""
 
@@ -42,8 +49,8 @@ class RpcServerTask:
     """Serves the calls that arrive at the port.
 
     Args:
-        bus: the node's bus. The task receives ``NodeFailed``, ``NodeLeft`` and ``NodeReplaced``. It publishes
-            ``PeerHeard``, ``PeerUnreachable``, ``Stalled`` and ``LoadChanged``.
+        bus: the node's bus. The task receives ``NodeFailed``, ``NodeLeft``, ``NodeReplaced`` and ``RegistryChanged``.
+            It publishes ``PeerHeard``, ``PeerUnreachable``, ``Stalled`` and ``LoadChanged``.
         endpoint: the port; it keeps the connections and the queue if this task is restarted.
         table: the methods that are served.
         config: limits.
@@ -67,7 +74,11 @@ class RpcServerTask:
         self._table = table
         self._config = config
         self._rng = rng
-        self._mailbox = bus.mailbox("RPC server", NodeFailed, NodeLeft, NodeReplaced)
+        kinds: list[type[ClusterEvent]] = [NodeFailed, NodeLeft, NodeReplaced]
+        if table.ends_moved_calls:  # Any other node need not wake up for each change.
+            kinds.append(RegistryChanged)
+        self._mailbox = bus.mailbox("RPC server", *kinds)
+        self._owners = Owners()
         self._heard_until = trio.current_time()
         """When :meth:`_report_peers` last ran. It has reported all peers that were heard until then."""
         self._dial_failures: dict[DialKey, int] = {}
@@ -98,6 +109,9 @@ class RpcServerTask:
             try:
                 nursery.start_soon(self._end_handlers, dispatcher, name="rpcnet end of handlers")
                 nursery.start_soon(self._observe, dispatcher, name="rpcnet peers and load")
+                if self._table.ends_moved_calls:
+                    await nursery.start(self._table.moved_keys.run, self._owns_key, name="rpcnet moved keys")
+                    nursery.start_soon(self._give_up_keys_in_drain)
                 if self._periodic is not None:
                     self._periodic.start(nursery, self._table.periodic, dispatcher.start_own)
                 dispatcher.on_calls()  # Calls may have arrived before this task started.
@@ -128,11 +142,26 @@ class RpcServerTask:
             return  # A call that the node makes to itself is a part of a call that is still running.
         raise Unavailable("the node is draining")
 
+    def _owns_key(self, service: str, key_bucket: int) -> bool:
+        """Return whether this node owns the key with a hash, as callers without a selector see it."""
+        if self._endpoint.draining.is_set():
+            return False  # Callers learn of the drain on their connections, before the registry shows it.
+        snapshot = self._bus.latest(RegistrySnapshot)
+        if snapshot is None:
+            return True  # A standalone server has no cluster.
+        candidates = snapshot.key_owners(service, _ANY_NODE, trio.current_time() - KEYS_STAY)
+        return bool(candidates) and self._owners.first(candidates, key_bucket).name == self._endpoint.name
+
+    @enable_ki_protection
+    async def _give_up_keys_in_drain(self) -> None:
+        await self._endpoint.draining.wait()
+        self._table.moved_keys.review()
+
     def _report_stall(self, seconds: float, handler: str) -> None:
         self._bus.publish(Stalled(seconds, handler, at=trio.current_time()))
 
     def _take(self, event: ClusterEvent) -> None:
-        """Close the connections to the node that an event is about.
+        """Close the connections to the node that an event is about, or look for keys that have moved.
 
         A node's boot id grows with each restart of its process. ``cut`` only closes the connections to processes up to
         the given boot id. So ``boot_id - 1`` spares the node's current process.
@@ -144,6 +173,8 @@ class RpcServerTask:
                 self._endpoint.cut(node.name, node.boot_id, f"{node.name} has left")
             case NodeReplaced(node=node):
                 self._endpoint.cut(node.name, node.boot_id - 1, f"{node.name} was restarted")
+            case RegistryChanged():  # A full mailbox keeps the latest of these events.
+                self._table.moved_keys.review()
             case EventsDropped():  # Events are missing, so check all nodes.
                 for node in nodes_of(self._bus):
                     if node.is_usable:

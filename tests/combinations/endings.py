@@ -5,6 +5,7 @@
 
 import contextlib
 import dataclasses
+import math
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -248,6 +249,26 @@ def drain(scene):
     scene.wait_for("the drain ends", lambda: scene.ledger.find("drained"))
 
 
+def moved_key(scene):
+    """With `end_if_moved`, a node that gives up its keys ends their calls, even if a handler goes on."""
+    others = scene.hold_probes(1)
+    stubborn = scene.hold(is_stubborn=True)
+    if scene.handler.is_batched:
+        ordinary = scene.start(stops_at=0)
+        scene.wait_for("the call waits for a batch", lambda: scene.stage.report().waiting == 1)
+    else:
+        ordinary = scene.hold(stops_at=scene.middle)
+    scene.stage.drain()
+    for plan in (stubborn, ordinary):
+        [answer] = scene.expect(plan, "UNAVAILABLE")
+        assert CALLERS[scene.case.caller].is_http or "has moved" in answer.text
+    scene.wait_until_ended(ordinary)
+    scene.finish(others)
+    assert not scene.ledger.find("drained"), "the drain has ended before a cancelled handler"
+    scene.release(stubborn)
+    scene.wait_for("the drain ends", lambda: scene.ledger.find("drained"))
+
+
 def periodic_run(scene):
     """Beside other calls, a failed run is followed by the next one, which lasts until the node drains."""
     find = scene.ledger.find
@@ -319,6 +340,7 @@ ENDINGS = {
         Ending(one_thread, {"service_concurrency": 1}),
         Ending(queue_timeout, {"has_short_queues": True}),
         Ending(drain),
+        Ending(moved_key, {"key": "room", "spill_over": math.inf, "end_if_moved": True}),
         Ending(periodic_run, {"is_periodic": True}),
         Ending(stopped_node, {"drain_timeout": 0}),
         Ending(failed_service, {"drain_timeout": 0, "is_fragile": True}),

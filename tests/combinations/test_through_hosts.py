@@ -24,7 +24,7 @@ from .test_combinations import HAS_NATIVE
 pytestmark = [pytest.mark.medium, pytest.mark.untraced]
 
 NATIVE = "native" if HAS_NATIVE else "aioquic"
-OF_A_CLUSTER = ["late_call", "drain", "periodic_run", "stopped_node", "failed_service"]
+OF_A_CLUSTER = ["late_call", "drain", "moved_key", "periodic_run", "stopped_node", "failed_service"]
 """Endings that need a second node, or that end the node in a way that the script cannot ask for."""
 PLAIN = [name for name, each in ENDINGS.items() if not each.needs and name not in OF_A_CLUSTER]
 USUAL = WITHOUT_FRAMES | {

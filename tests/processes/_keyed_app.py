@@ -1,6 +1,8 @@
 """An application with keys, whose methods say where they run."""
 
+import math
 import os
+import time
 import uuid
 from collections.abc import AsyncIterator, Iterator
 
@@ -9,6 +11,7 @@ import trio
 from _worker_apps import folder, hold_the_gil
 
 import rpcnet
+import rpcnet.ext.sync
 
 INDEX = int(os.environ.get("RPCNET_WORKER_INDEX", "-1"))
 
@@ -65,6 +68,49 @@ class Rooms:
     def __enter__(self):
         if (folder() / f"broken {INDEX}").exists():
             raise RuntimeError("no model")
+
+    def __exit__(self, *error):
+        pass
+
+
+@rpcnet.service
+class Chat:
+    @rpcnet.rpc(key="room", spill_over=math.inf, end_if_moved=True)
+    async def listen(self, room: str) -> AsyncIterator[int]:
+        yield os.getpid()
+        await trio.sleep_forever()
+
+    @rpcnet.rpc(key="room", spill_over=math.inf, end_if_moved=True, idempotent=True)
+    async def wait_until_owned_by(self, room: str, index: int) -> str:
+        (folder() / f"waits in {INDEX}").touch()
+        if index != INDEX:
+            await trio.sleep_forever()
+        return rpcnet.current_node().name
+
+    @rpcnet.rpc(key="room", spill_over=math.inf)
+    async def where(self, room: str) -> int:
+        return os.getpid()
+
+    @rpcnet.rpc(key="room", spill_over=math.inf)
+    async def block(self, room: str) -> None:
+        hold_the_gil(room)
+
+    @rpcnet.rpc(key="room", spill_over=math.inf)
+    async def set_ready(self, room: str, ready: bool) -> None:
+        rpcnet.current_node().health.set_ready(ready)
+
+    @rpcnet.rpc
+    async def owners_in_task(self, room: str) -> list[str]:
+        return [node.name for node in rpcnet.current_node().workers.owners(Chat, room)]
+
+    @rpcnet.rpc
+    def owners_in_thread(self, room: str) -> list[list[str]]:
+        registries = (rpcnet.current_node().workers, rpcnet.ext.sync.current_node().workers)
+        return [[node.name for node in workers.owners(Chat, room)] for workers in registries]
+
+    def __enter__(self):
+        while (folder() / f"slow {INDEX}").exists():
+            time.sleep(0.01)
 
     def __exit__(self, *error):
         pass

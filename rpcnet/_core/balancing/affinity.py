@@ -187,6 +187,10 @@ class Owners:
         self._slots = ByCandidates(self._divide, _MAX_SETS)
         self._latest: _Slots | None = None
 
+    def first(self, nodes: tuple[NodeInfo, ...], bucket: int) -> NodeInfo:
+        """Return the owner of a bucket among at least one node."""
+        return self._slots.of(nodes).of(bucket)
+
     def choose(self, workers: WorkerView, key: str, spill_over: int) -> NodeInfo:
         """Return the first owner of a key that is not crowded."""
         buckets = self._slots.of(workers.nodes)

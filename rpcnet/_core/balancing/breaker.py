@@ -78,13 +78,13 @@ class Verdict(enum.Enum):
     FAILED = "failed"
     """The node is unreachable, full or too slow."""
     UNKNOWN = "unknown"
-    """Nothing, because the caller gave up, or the error arose in the caller's own process."""
+    """Nothing, because the caller gave up, the call's key has moved, or the error arose in the caller's own process."""
 
 
 def verdict_on(error: StatusError | None) -> Verdict:
     """Return what the outcome of an attempt says about the node; ``error`` is None if the attempt had a result."""
     if isinstance(error, (Unavailable, DeadlineExceeded)):  # These count even if the client has raised them itself.
-        return Verdict.FAILED
+        return Verdict.UNKNOWN if error.key_has_moved else Verdict.FAILED
     if isinstance(error, CallCancelled) or (error is not None and error.is_local):
         return Verdict.UNKNOWN
     if isinstance(error, (ResourceExhausted, Unauthenticated)) and error.never_ran:

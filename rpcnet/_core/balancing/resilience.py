@@ -249,6 +249,10 @@ class RetryState:
         if not self.failures:
             self._waits_until = now + self._wait_for_worker
         self.failures += 1
+        if isinstance(error, Unavailable) and error.key_has_moved and self._avoided:
+            # The key may have moved to another process of the same node. Avoiding that node would then send the retry
+            # to a node without the key's state.
+            self.forget(self._avoided[-1])
 
         waits_for_workers = now < self._waits_until
         reached_no_handler = isinstance(error, (Unavailable, Unauthenticated)) and error.never_ran

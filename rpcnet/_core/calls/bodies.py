@@ -5,8 +5,8 @@ important is HELLO, with which each side of a connection announces its limits, i
 and results are encoded by ``codec/``. docs/protocol.md has the layouts.
 
 An ERROR carries a message and optional details: the *fields* of an error that the method has declared, the traceback,
-the *hops*, which are the nested calls through which the error has travelled, and whether the handler has only *passed
-on* the rejection of a call that it made.
+the *hops*, which are the nested calls through which the error has travelled, whether the handler has only *passed on*
+the rejection of a call that it made, and whether the call was ended because its key has *moved* to another owner.
 
 A long message may be in several pieces of memory: ``Parts`` for sending, and ``ReceivedParts`` after receiving. Other
 code treats such a message, or a ``bytearray``, like ``bytes``. That is the reason for the casts in this file.
@@ -113,6 +113,8 @@ def encode_error(error: StatusError, max_bytes: int = 1 << 20) -> bytes:
         details["hops"] = [[_text(hop.node), _text(hop.method), _id(hop.call_id)] for hop in error.hops[:_MAX_HOPS]]
     if error.is_passed_on:
         details["passed"] = True
+    if error.key_has_moved:
+        details["moved"] = True
     # Try the longest form first.
     if error.remote_traceback is not None:
         body = cbor2.dumps([*short, {**details, "tb": _text(error.remote_traceback[-_MAX_TRACEBACK_CHARS:])}])
@@ -153,6 +155,9 @@ def decode_error(status: int, body: bytes, *, never_ran: bool) -> StatusError:
     match more:
         case {"passed": True}:
             error.is_passed_on = True
+    match more:
+        case {"moved": True}:
+            error.key_has_moved = True
     return error
 
 
@@ -312,7 +317,10 @@ class MethodEntry:
     key: KeyRule | None = None
     """Where the key of a call is found in its arguments; None if the method declares no key."""
     takes_key: bool = False
-    """Whether calls with a key should be CALL_WITH_KEY frames, because the sender chooses among worker processes."""
+    """Whether calls with a key should be CALL_WITH_KEY frames.
+
+    The sender needs the key to choose among worker processes, or to end a call whose key has moved.
+    """
     slots: SlotRule | None = None
     """The method's slots, if calls may wait for them at the caller."""
     processes: int = 1

@@ -102,7 +102,7 @@ class IncomingCall:
     note: Note = Note(stays=True)
     """What only the caller knows: how deeply the call is nested, and whether it ``stays`` (tries no other node)."""
     affinity: Affinity | None = None
-    """The caller's hint about the call's routing key. It only selects a worker process, so it is not verified."""
+    """The caller's hint about the call's routing key. It only affects this call, so it is not verified."""
     deadline: float = math.inf
     binding: Binding = BOUND
     is_tentative: bool = False
@@ -144,8 +144,12 @@ class IncomingCall:
     """When the handler started; only reliable if calls are measured."""
     timeout: float | None = None
     """The timeout of the call's method, if that timeout has determined the deadline."""
-    is_answered: bool = False
-    """Whether the session has already answered because the method's timeout passed. The handler may still run."""
+    early_answer: StatusError | None = None
+    """The error that :meth:`end_early` has sent, if any. The handler may still run."""
+    process: object = None
+    """The worker process that has the call now; only set for a call with ``affinity``."""
+    on_end: Callable[[IncomingCall], None] | None = None
+    """Is called with the call when it has ended; must not raise."""
 
     def __init__(self, session: CallSession, stream_id: int, call_id: int, number: int, body: bytes) -> None:
         self.session: CallSession = session
@@ -156,9 +160,15 @@ class IncomingCall:
 
     def open_stream(self, window: int) -> CallStream:
         """Accept a streaming call: allow the client to send ``window`` bytes of requests, and return the stream."""
-        if self.is_answered:
-            raise CallCancelled("the call has timed out")
+        if self.early_answer is not None:
+            raise CallCancelled(self.early_answer.message)
         return self.session.open_stream(self, window)
+
+    def end_early(self, error: StatusError) -> None:
+        """Answer the caller now, and cancel the handler. The caller does not wait for it, as a thread may never end."""
+        self.session.refuse(self, error)
+        self.early_answer = error
+        self.cancel()
 
     def cancel(self) -> None:
         """Cancel the handler, or prevent it from starting."""

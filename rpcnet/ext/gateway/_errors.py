@@ -168,7 +168,8 @@ def public_error(error: Exception, path: str) -> HttpError:
         case _:
             status = Status.INTERNAL
     # The message is private. Log it, and give the client a fixed text.
-    level = logging.WARNING if HTTP_STATUS[status] >= 500 else logging.INFO
+    has_moved = isinstance(error, StatusError) and error.key_has_moved  # A healthy cluster moves keys too.
+    level = logging.WARNING if HTTP_STATUS[status] >= 500 and not has_moved else logging.INFO
     # An error of rpcnet is an expected outcome of a call. Any other exception is a bug, so its traceback is logged.
     traceback = None if isinstance(error, RpcNetError) else error
     log.log(level, "%r failed with %s: %r", path, type(error).__name__, str(error), exc_info=traceback)

@@ -161,6 +161,9 @@ def test_a_rule_from_a_server_reads_nothing_but_keys_that_are_sent(fields):
         ],
         (str, {"key": "value", "default": "x" * 300}, "up to 256 characters"),
         (str, {"spill_over": 4}, "spill_over is for a method with key="),
+        (str, {"end_if_moved": True}, "end_if_moved is for a method with key= and spill_over=math.inf"),
+        (str, {"key": "value", "end_if_moved": True}, "end_if_moved needs spill_over=math.inf"),
+        (str, {"key": "value", "spill_over": 100, "end_if_moved": True}, "end_if_moved needs spill_over=math.inf"),
         *[
             (str, {"key": "value", "spill_over": wrong}, "must be a whole number from 1 to 65535, or math.inf")
             for wrong in (0, 1.5, "8", False, 1 << 16, math.nan)
@@ -190,6 +193,23 @@ def test_an_override_inherits_the_key_and_cannot_change_it():
     for options in ({"key": "before"}, {"spill_over": 2}):
         with pytest.raises(ConfigError, match=r"Branch\.method: .* belongs to Shop\.method, where callers see it"):
             override(**options)
+
+
+def test_an_override_inherits_or_adds_end_if_moved_and_keeps_the_contract():
+    def override(base, **options):
+        def method(self, before: int, value: str): ...
+
+        return definition_of(type("Branch", (base,), {"method": rpcnet.rpc(**options)(method)}))
+
+    plain = service_with(str, key="value", spill_over=math.inf)
+    ending = service_with(str, key="value", spill_over=math.inf, end_if_moved=True)
+    assert contract(plain).descriptions == contract(ending).descriptions
+    definitions = [override(plain), override(plain, end_if_moved=True), override(ending)]
+    assert [definition.methods["method"].end_if_moved for definition in definitions] == [False, True, True]
+    with pytest.raises(ConfigError, match=r"^Branch\.method: end_if_moved needs spill_over=math\.inf"):
+        override(service_with(str, key="value"), end_if_moved=True)
+    with pytest.raises(ConfigError, match=r"end_if_moved = 'yes' of .*: must be True or False"):
+        override(plain, end_if_moved="yes")
 
 
 def test_a_full_batch_does_not_spill_over():

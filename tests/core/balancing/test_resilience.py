@@ -216,6 +216,16 @@ def test_each_draining_node_may_refuse_once_without_using_an_attempt_or_the_budg
     assert retried == [True] * 7 + [False]
 
 
+def test_a_node_is_not_avoided_after_the_key_has_moved_because_it_may_still_own_the_key():
+    moved = Unavailable("call again")
+    moved.key_has_moved = True
+    retries = state(RetryPolicy(max_attempts=4))
+    for node_id, error in [("a", Unavailable("lost")), ("b", moved)]:
+        retries.avoid(node_id)
+        assert delay_of(retries, error, idempotent=True) is not None
+    assert retries.avoided == ("a",)
+
+
 def test_only_a_refusal_in_a_drain_shows_that_a_node_is_draining():
     one = state(RetryPolicy())
     for node_id, message in [("a", "a is draining"), ("b", "b does not answer")]:

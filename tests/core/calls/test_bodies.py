@@ -27,7 +27,7 @@ from rpcnet._core.calls.bodies import (
     split_metadata,
 )
 from rpcnet._core.codec.typed_arrays import Parts, ReceivedParts, strings_of
-from rpcnet.errors import Hop, InvalidArgument, NotFound, ProtocolError, ResourceExhausted
+from rpcnet.errors import Hop, InvalidArgument, NotFound, ProtocolError, ResourceExhausted, Unavailable
 from rpcnet.service import Shape
 
 pytestmark = pytest.mark.quick
@@ -277,6 +277,13 @@ def test_a_request_above_the_limit_is_refused_before_it_is_sent() -> None:
         check_request(bytes(4001), 4000, "w1")
     assert refused.value.never_ran
     assert refused.value.is_local
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_an_error_says_whether_its_key_has_moved(has_moved: bool) -> None:
+    error = Unavailable("call again")
+    error.key_has_moved = has_moved
+    assert decode_error(error.status, encode_error(error), never_ran=False).key_has_moved is has_moved
 
 
 @pytest.mark.parametrize("is_passed_on", [False, True])

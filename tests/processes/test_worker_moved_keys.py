@@ -1,0 +1,135 @@
+"""``end_if_moved`` ends the calls of a key that moves among the worker processes of a node."""
+
+import contextlib
+import os
+import signal
+
+import pytest
+import trio
+from _keyed_app import Chat
+from _pools import PATIENCE, config, gil_held, needs_workers, pids, serving, sign, states, until
+
+import rpcnet
+from rpcnet._core.balancing.affinity import bucket_of, process_order
+from rpcnet._processes import pool_keys, supervisor
+
+pytestmark = [needs_workers, pytest.mark.trio]
+ROOMS = [f"room {number}" for number in range(12)]
+OF_PROCESS = [[room for room in ROOMS if process_order(bucket_of(room), 2)[0] == index] for index in range(2)]
+
+
+@pytest.fixture(autouse=True)
+def patient_with_stalls(monkeypatch):
+    monkeypatch.setattr(supervisor, "_LONG_STALL", PATIENCE)
+    for module in (supervisor, pool_keys):
+        monkeypatch.setattr(module, "KEYS_STAY", PATIENCE)
+
+
+def pool():
+    return rpcnet.ProcessPool("_keyed_app:Chat", workers=2)
+
+
+class Subscribers:
+    """Listens to each room, again after every error."""
+
+    def __init__(self, chat):
+        self._chat = chat
+        self.pids = {}
+        self.moved = []
+
+    async def _listen(self, room):
+        while True:
+            try:
+                async with self._chat.listen(room) as messages:
+                    async for pid in messages:
+                        self.pids[room] = pid
+            except rpcnet.Unavailable as error:
+                self.pids.pop(room, None)
+                if error.key_has_moved:
+                    self.moved.append(room)
+
+    @contextlib.asynccontextmanager
+    async def listening(self):
+        async with trio.open_nursery() as nursery:
+            for room in ROOMS:
+                nursery.start_soon(self._listen, room)
+            yield self
+            nursery.cancel_scope.cancel()
+
+    async def wait_until_in(self, first_pid, second_pid):
+        """Wait until the rooms of the two processes have their subscribers in the processes with these ids."""
+        expected = dict.fromkeys(OF_PROCESS[0], first_pid) | dict.fromkeys(OF_PROCESS[1], second_pid)
+        await until(lambda: self.pids == expected)
+        assert {room: await self._chat.where(room) for room in ROOMS} == expected
+
+
+@pytest.mark.slow
+async def test_subscribers_follow_a_late_start_a_crash_and_a_reload(signs):
+    workers, slow_start = pool(), signs / "slow 1"
+    slow_start.touch()
+    async with (
+        rpcnet.Node("front", services=[workers], config=config()) as node,
+        Subscribers(node.stub(Chat)).listening() as subscribers,
+    ):
+        first = pids(node)[0]
+
+        async def expect_move_when_the_second_process_starts():
+            await subscribers.wait_until_in(first, first)
+            assert subscribers.moved == []
+            slow_start.unlink()
+            await until(lambda: states(node) == ["ready"] * 2)
+            await subscribers.wait_until_in(*pids(node))
+            assert sorted(subscribers.moved) == sorted(OF_PROCESS[1])
+            subscribers.moved.clear()
+
+        await expect_move_when_the_second_process_starts()
+        slow_start.touch()
+        os.kill(pids(node)[1], signal.SIGKILL)
+        await expect_move_when_the_second_process_starts()
+
+        old_pids = set(pids(node))
+        workers.reload()
+        await until(lambda: not old_pids & set(pids(node)))  # An old process only exits when it has no calls.
+        await subscribers.wait_until_in(*pids(node))
+
+
+@pytest.mark.slow
+async def test_subscribers_leave_a_process_that_is_stalled_or_not_ready_and_return_to_it(monkeypatch):
+    async with serving(pool()) as (node, _), Subscribers(node.stub(Chat)).listening() as subscribers:
+        chat, (first, second), room = node.stub(Chat), pids(node), OF_PROCESS[0][0]
+        await subscribers.wait_until_in(first, second)
+        async with trio.open_nursery() as nursery:
+            with gil_held(), monkeypatch.context() as patch:
+                nursery.start_soon(chat.block, room)
+                await sign(room)
+                for module in (supervisor, pool_keys):
+                    patch.setattr(module, "KEYS_STAY", 0.5)
+                assert await chat.where(room) == second
+                await until(lambda: subscribers.pids == dict.fromkeys(ROOMS, second))
+        await subscribers.wait_until_in(first, second)
+        await chat.set_ready(room, ready=False)
+        await subscribers.wait_until_in(second, second)
+
+
+async def test_an_idempotent_call_follows_its_key_to_another_process_of_the_same_node():
+    async with (
+        serving(pool()) as (node, _),
+        rpcnet.Node("back", services=[Chat()], seeds=[node.address], config=config()),
+        trio.open_nursery() as nursery,
+    ):
+        await node.registry.wait_for(2)
+        candidates = (f"hall {number}" for number in range(100))
+        room = next(room for room in candidates if node.workers.owners(Chat, room)[0].name == "front")
+        owner, other = process_order(bucket_of(room), 2)
+
+        async def give_up_keys():
+            await sign(f"waits in {owner}")
+            await node.stub(Chat).set_ready(room, ready=False)
+
+        nursery.start_soon(give_up_keys)
+        assert await node.stub(Chat).wait_until_owned_by(room, other) == "front"
+
+        in_processes = node.stub(Chat, node="front")
+        while await in_processes.owners_in_task(room) != ["front", "back"]:  # noqa: ASYNC110 - it hears of "back" later
+            await trio.sleep(0.01)
+        assert await in_processes.owners_in_thread(room) == [["front", "back"]] * 2
