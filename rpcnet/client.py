@@ -186,6 +186,7 @@ class ClusterClient:
             waiting_calls=caller.waiting.by_service(),
             reported_calls=caller.waiting.by_service(reported=True),
             waiting_reasons=caller.waiting.by_reason(),
+            spill_overs=caller.spill_overs,
         )
 
     def stub(

@@ -46,6 +46,8 @@ class ProcessStatistics:
     """The calls that are in progress in the process."""
     restarts: int
     """How often the process with this number was restarted because it ended or was stuck; reloads do not count."""
+    spill_overs: int = 0
+    """How many calls with a key went to another process, because the process with this number was overloaded."""
 
 
 class ProcessPool:

@@ -169,6 +169,7 @@ class ClusterCaller(HedgingCaller):
         "_strategy_uses_keys",
         "_view",
         "_warns_of_keys",
+        "spill_overs",
         "waiting",
     )
 
@@ -204,6 +205,8 @@ class ClusterCaller(HedgingCaller):
         self._view: WorkerView | None = None
         """The latest view that was given to the strategy. Most calls can use it again."""
         self._counts: dict[str, _Counts] = {}
+        self.spill_overs: int = 0
+        """How many attempts have passed over the owner of their key because of its load."""
         self.waiting = WaitingCalls(
             self, host.endpoint, host.listeners, host.rng, limit=self._limit, active=self._active, demand=host.demand
         )
@@ -238,6 +241,9 @@ class ClusterCaller(HedgingCaller):
             del active[node_id]
         if self.waiting.groups:
             self.waiting.on_worker(peer)  # a waiting call may be able to use this worker now
+
+    def _count_spill_over(self) -> None:
+        self.spill_overs += 1
 
     def load_of(self, node: NodeInfo) -> int:
         return self.view_of((node,)).load(node.id)
@@ -283,7 +289,15 @@ class ClusterCaller(HedgingCaller):
         view = self._view
         if view is None or view.nodes is not nodes or view.loads is not loads or view.key != key:
             view = WorkerView(
-                nodes, self._active, self._rng, host.rtt, key, host.own_tags, loads, self.watch.capacity_of
+                nodes,
+                self._active,
+                self._rng,
+                host.rtt,
+                key,
+                host.own_tags,
+                loads,
+                self.watch.capacity_of,
+                self._count_spill_over,
             )
             self._view = view
         return view

@@ -59,6 +59,8 @@ class ClientStatistics:
     """For each ejected node: its name, the method that avoids it or ``"*"`` for all methods, and the reason."""
     waiting_reasons: Mapping[str, int] = attrs.field(factory=dict, hash=False, kw_only=True)
     """The number of waiting calls, and of items that ``scatter`` has not read yet, by reason. See "Troubleshooting"."""
+    spill_overs: int = attrs.field(default=0, kw_only=True)
+    """Attempts that went to another node than the owner of their key, because the owner was overloaded."""
 
 
 # The classes are public in `rpcnet.statistics`, but are defined here because that module imports the parts of a node.

@@ -25,7 +25,7 @@ ClientCounts = Mapping[str, Any]
 """The fields of ``ClientStatistics`` as plain data; empty for a process without a client."""
 _BY_KEY = ("waiting_calls", "reported_calls", "waiting_reasons")
 """The fields of ``ClientStatistics`` that are mappings of current counts."""
-_CLIENT_TOTALS = ("calls", "retries", "failures", "hedges", "hedges_won", "ejections", "shed", "cold")
+_CLIENT_TOTALS = ("calls", "retries", "failures", "hedges", "hedges_won", "ejections", "shed", "cold", "spill_overs")
 """The fields of ``ClientStatistics`` that are cumulative."""
 
 
@@ -76,7 +76,7 @@ def total_client(running: Iterable[ClientCounts], ended: Iterable[ClientCounts])
     running_and_ended = running + [part for part in ended if part]
     totals: dict[str, Any] = {}
     for name in _CLIENT_TOTALS:
-        totals[name] = sum(part[name] for part in running_and_ended)
+        totals[name] = sum(part.get(name, 0) for part in running_and_ended)  # An older process may lack a counter.
     for name in ("waiting", "warm"):
         totals[name] = sum(part[name] for part in running)
 

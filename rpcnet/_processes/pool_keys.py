@@ -63,7 +63,10 @@ class PoolKeys:
         if not candidates:
             return None
         loads = [len(process.calls) for process in candidates]
-        return candidates[first_uncrowded(loads, spill_over)]
+        position = first_uncrowded(loads, spill_over)
+        if position > 0:
+            self._seats[candidates[0].index].spill_overs += 1
+        return candidates[position]
 
     def fixed_owner(self, service: str, key_bucket: int) -> WorkerProcess | None:
         """Return the process that owns a key which never spills over; None if no process can own it now."""

@@ -42,6 +42,8 @@ class Seat:
     """How many starts have failed in a row."""
     restarts: int = 0
     """How many starts were needed because of a failure, for the statistics."""
+    spill_overs: int = 0
+    """How many calls have passed over the seat's process because of its load, for the statistics."""
     pause: float = 0.0
     """The seconds of the latest pause before a restart."""
     start_seconds: float = 0.0

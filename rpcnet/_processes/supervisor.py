@@ -236,7 +236,13 @@ class PoolSupervisor:
         statistics = []
         for seat in self._seats:
             down = ProcessStatistics(
-                pool=self.settings.app, index=seat.index, pid=None, state="down", calls=0, restarts=seat.restarts
+                pool=self.settings.app,
+                index=seat.index,
+                pid=None,
+                state="down",
+                calls=0,
+                restarts=seat.restarts,
+                spill_overs=seat.spill_overs,
             )
             in_seat = [
                 attrs.evolve(down, pid=process.pid, state=_state_of(process), calls=len(process.calls))

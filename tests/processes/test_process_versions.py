@@ -47,6 +47,7 @@ def install(release, directory):
     ("node", "processes", "works"),
     [
         (RELEASES[-1], "current", True),
+        pytest.param("current", RELEASES[-1], True, marks=pytest.mark.release),
         pytest.param("78102eb0", "current", True, marks=pytest.mark.release),
         pytest.param("468156b7", "current", True, marks=pytest.mark.release),
         pytest.param("90f23570", "current", True, marks=pytest.mark.release),

@@ -20,6 +20,7 @@ import rpcnet.ext.sync
 from rpcnet._core.balancing.affinity import bucket_of, process_order
 from rpcnet._processes import pool_keys, supervisor
 from rpcnet.ext.gateway import Gateway, GatewayLimits
+from rpcnet.ext.prometheus import Exporter, GatewayExporter
 
 pytestmark = needs_workers
 KEYS = [str(number) for number in range(1, 13)]
@@ -117,6 +118,41 @@ async def test_every_client_and_every_method_reaches_the_same_process_for_a_key(
 async def occupied(stub, calls):
     async with contextlib.AsyncExitStack() as stack:
         return [await anext(await stack.enter_async_context(stub.stay("hot"))) for _ in range(calls)]
+
+
+def spill_overs_in(exporter):
+    """Return the samples of the metrics about spill-over, by name and worker process."""
+    families = (family for family in exporter.collect() if family.name.endswith("spill_overs"))
+    return {
+        (sample.name, sample.labels.get("worker")): sample.value for family in families for sample in family.samples
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.trio
+async def test_spill_overs_are_counted_for_the_overloaded_process_and_in_the_client():
+    owner, second = process_order(bucket_of("hot"), 2)
+    async with serving(pool()) as (node, _):
+        assert await occupied(node.stub(Rooms), 4) == [owner, owner, second, owner]
+        assert spill_overs_in(Exporter(node)) == {
+            ("rpcnet_worker_spill_overs_total", str(owner)): 1,
+            ("rpcnet_worker_spill_overs_total", str(second)): 0,
+            ("rpcnet_client_spill_overs_total", None): 0,
+        }
+        async with rpcnet.Node("back", services=[Rooms()], seeds=[node.address], config=config()):
+            await node.registry.wait_for(2)
+            await occupied(node.stub(Rooms), 4)
+            counted = spill_overs_in(Exporter(node))["rpcnet_client_spill_overs_total", None]
+            assert counted == node.statistics().client.spill_overs > 0
+            await trio.to_thread.run_sync(in_asyncio, spill_over_in_a_gateway(node.address))
+
+
+async def spill_over_in_a_gateway(address):
+    gateway = Gateway(expose=["Rooms"])
+    async with rpcnet.ext.asyncio.connect_cluster([address], config=config().rpc) as cluster, gateway.serving(cluster):
+        await occupied(cluster.stub(Rooms), 4)  # through the gateway's client
+        counted = spill_overs_in(GatewayExporter(gateway))["rpcnet_gateway_spill_overs_total", None]
+        assert counted == cluster.statistics().spill_overs > 0
 
 
 @pytest.mark.release

@@ -209,7 +209,10 @@ class Owners:
         )
         if _has_room(load, total - load, len(buckets.hashes) - 1, spill_over):
             return owner
-        return _first_with_room(buckets.in_order(bucket), workers, spill_over)
+        chosen = _first_with_room(buckets.in_order(bucket), workers, spill_over)
+        if chosen is not owner:
+            workers._count_spill_over()  # noqa: SLF001 - private only for users
+        return chosen
 
     def _divide(self, nodes: tuple[NodeInfo, ...]) -> _Slots:
         """Create the table of buckets for a new set of candidates, which builds on the table of the previous set."""

@@ -43,6 +43,10 @@ def _unlimited(_node_id: str) -> float:
     return math.inf
 
 
+def _uncounted() -> None:
+    pass
+
+
 @attrs.frozen(eq=False)
 class WorkerView:
     """The information that a strategy may use for its decision."""
@@ -63,6 +67,8 @@ class WorkerView:
     """What is known about the load of the nodes, apart from the calls of this client."""
     capacity_of: Callable[[str], float] = _unlimited
     """Returns the :meth:`load` at which calls begin to queue on a node; infinity if no call has queued recently."""
+    _count_spill_over: Callable[[], None] = attrs.field(default=_uncounted, repr=False)
+    """Tells the client that a call passes over the owner of its key because of load; for ``affinity.py``."""
 
     def active_calls(self, node_id: str) -> int:
         """Return the number of calls from this client in flight on a node."""

@@ -175,13 +175,15 @@ class Gateway:
     def statistics(self) -> GatewayStatistics:
         """Return the counters of the gateway."""
         waiting = Counter(exchange.awaited_service for exchange in self._running)
+        client = None if self._backend.catalog is None else self._backend.catalog.client_statistics()
         return GatewayStatistics(
             requests=self._meter.calls(),
             running=len(self._running),
             waiting={service: waiting[service] for service in sorted(self._exposure.services)},
             shed=self._backend.shed,
             workers=self.workers(),
-            avoided=() if self._backend.catalog is None else self._backend.catalog.avoided(),
+            avoided=() if client is None else client.avoided,
+            spill_overs=0 if client is None else client.spill_overs,
         )
 
     def cancel_requests(self) -> None:

@@ -247,10 +247,10 @@ class Catalog:
         }
         return [by_name[name] for name in sorted(by_name)]
 
-    def avoided(self) -> tuple[tuple[str, str, str], ...]:
-        """Return the node, the method and the reason for each worker that the gateway's client avoids."""
+    def client_statistics(self) -> rpcnet.ClientStatistics:
+        """Return the counters of the gateway's client."""
         client: rpcnet.ClusterClient = passed(self._cluster)
-        return client.statistics().avoided
+        return client.statistics()
 
     def workers(self) -> set[_Worker]:
         """Return each exposed service of each node that can receive calls."""

@@ -25,3 +25,5 @@ class GatewayStatistics:
     """How many nodes offer each exposed service."""
     avoided: tuple[tuple[str, str, str], ...] = ()
     """For each node that the gateway avoids: the node's name, the method and the reason."""
+    spill_overs: int = 0
+    """How many attempts went to another node than the owner of their key, because the owner was overloaded."""

@@ -313,6 +313,12 @@ COMMON: tuple[Metric[Statistics], ...] = (
         lambda s: {(process.pool, str(process.index)): process.restarts for process in s.processes}.items(),
         ("pool", "worker"),
     ),
+    Metric(
+        "rpcnet_worker_spill_overs_total",
+        "Calls with a key that went to another worker process, because this process was overloaded.",
+        lambda s: {(process.pool, str(process.index)): process.spill_overs for process in s.processes}.items(),
+        ("pool", "worker"),
+    ),
 )
 """The metrics of both nodes and servers."""
 
@@ -457,6 +463,11 @@ NODE: tuple[Metric[NodeSeen], ...] = (
         "Attempts of these clients after the first one of a call.",
         _one(lambda n: n.statistics.client.retries),
     ),
+    Metric(
+        "rpcnet_client_spill_overs_total",
+        "Attempts of these clients that went to another node, because the owner of their key was overloaded.",
+        _one(lambda n: n.statistics.client.spill_overs),
+    ),
 )
 """The metrics that only nodes have."""
 
@@ -485,6 +496,11 @@ GATEWAY: tuple[Metric[GatewayStatistics], ...] = (
         "Requests that wait for a worker to appear.",
         _each(lambda s: s.waiting),
         ("service",),
+    ),
+    Metric(
+        "rpcnet_gateway_spill_overs_total",
+        "Attempts that went to another node, because the owner of their key was overloaded.",
+        _one(lambda s: s.spill_overs),
     ),
     Metric(
         "rpcnet_gateway_avoided",

@@ -226,6 +226,27 @@ def test_a_client_with_one_key_stays_at_its_owner_while_the_load_is_even(balanci
     run(scenario)
 
 
+@pytest.mark.parametrize(
+    "balancing",
+    [None, rpcnet.ConsistentHash(spill_over=8), rpcnet.PreferZone("rack", then=rpcnet.ConsistentHash(spill_over=8))],
+    ids=["default", "hash", "hash inside another strategy"],
+)
+def test_a_client_counts_the_calls_that_spill_over_and_no_others(balancing):
+    async def scenario(cluster):
+        nodes = {node.name: node for node in await started(cluster)}
+        first, second, last = order_of(nodes["n0"], "hot")
+        client = rpcnet.ClusterClient(nodes[last], balancing=balancing)
+        reached = await occupied(client.stub(Desk).stay, 12)
+        assert client.statistics().spill_overs == 12 - reached.count(first) > 0
+        assert nodes[last].statistics().client.spill_overs == 0
+        nodes[first].health.set_ready(False)
+        await trio.sleep(10)
+        assert await client.stub(Desk).who("hot") == second
+        assert client.statistics().spill_overs == 12 - reached.count(first)
+
+    run(scenario)
+
+
 @pytest.mark.slow
 def test_the_key_of_a_stub_is_not_ignored_silently(caplog):
     class ByKey:
