@@ -72,6 +72,13 @@ async def test_the_small_cache_keeps_the_value_of_a_node_that_has_left(environme
 
 
 @pytest.mark.slow
+async def test_a_room_keeps_its_messages_and_its_subscriber_when_its_owner_leaves(environment: dict[str, str]) -> None:
+    with trio.fail_after(PATIENCE):
+        output = await output_of(environment, "examples/rooms.py")
+    assert output.splitlines() == ["the owner is b", "the owner is a", "['hello', 'still here']"]
+
+
+@pytest.mark.slow
 async def test_the_cache_can_be_used_from_the_command_line(environment: dict[str, str]) -> None:
     with trio.fail_after(PATIENCE):
         async with running(environment, *CACHE, "--name", "n1") as (_, seed):
