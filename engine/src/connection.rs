@@ -65,6 +65,7 @@ impl Connection {
         let output = &mut endpoint.output;
         let burst = link.guarded(|link| {
             link.streams.update_priorities(&mut link.quic);
+            link.announce_free_streams();
             let max_datagrams = (MAX_BURST_BYTES / usize::from(link.quic.current_mtu())).clamp(1, MAX_BURST);
             link.quic.poll_transmit(now, max_datagrams, output)
         });

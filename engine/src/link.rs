@@ -143,6 +143,21 @@ impl Link {
         }
     }
 
+    /// Tell a peer that is close to its limit about every further stream that it may open.
+    ///
+    /// Quinn only announces them when they exceed an eighth of the limit. If the other streams last for hours, a call
+    /// would wait that long. The eighth of a limit of zero is zero, and a lower limit takes nothing back.
+    pub fn announce_free_streams(&mut self) {
+        for dir in [Dir::Bi, Dir::Uni] {
+            let allowed = u32::try_from(self.quic.max_concurrent_streams(dir)).unwrap_or(self.max_streams);
+            let open = self.quic.streams().remote_open_streams(dir);
+            if 4 * open >= 3 * u64::from(allowed) {
+                self.quic.set_max_concurrent_streams(dir, 0_u32.into());
+                self.quic.set_max_concurrent_streams(dir, allowed.into());
+            }
+        }
+    }
+
     /// Whether a flush would send something.
     pub fn has_output(&mut self) -> bool {
         let has_data = self.streams.has_output || self.streams.buffered() > 0;

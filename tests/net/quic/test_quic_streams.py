@@ -54,6 +54,22 @@ def test_stream_credit_is_extended_after_the_first_streams_are_used() -> None:
     assert len(opened) == {"aioquic": 131, "native": 147}[pair.server.engine]  # quinn allows no fewer than 19 at a time
 
 
+@pytest.mark.medium
+@pytest.mark.parametrize("unidirectional", [False, True])
+def test_a_peer_at_its_limit_may_replace_each_stream_that_ends(unidirectional: bool) -> None:
+    pair = Pair(config=RpcConfig(max_calls_per_connection=1000))
+    link, _, server_link, _ = pair.connect()
+    opened = use_all(pair, link, unidirectional=unidirectional)
+    for count in (1, 100, 300, 7):
+        for stream in opened[:count]:
+            link.reset(stream, 0)
+            if not unidirectional:
+                server_link.reset(stream, 0)
+        pair.run(0.5)
+        opened = opened[count:] + use_all(pair, link, unidirectional=unidirectional)
+        assert len(opened) == FIRST + 1000
+
+
 @only_aioquic
 def test_an_unverified_peer_may_open_128_streams() -> None:
     stranger = security("Zk9pQw3mLr5tYx8vBn2cHj")
