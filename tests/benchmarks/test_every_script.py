@@ -178,6 +178,12 @@ RUNS = {
         programs=[*SSH, "rsync"],
         namespaces=True,
     ),
+    "moved_keys": Run(
+        "moved_keys.py --streams=100",
+        "| a node without the service joins | 0 | <n> ms | <n> ms |",
+        "| a second node with the service joins | <+> | <n> ms | <n> ms |",
+        "| the second node leaves | <+> | <n> ms | <n> ms |",
+    ),
     "observing": Run(
         "observing.py --rounds=1 --calls=64",
         "nothing <+> us 1.00",
