@@ -76,7 +76,7 @@ class Rooms:
         return self.pauses.report()
 
     @rpcnet.rpc
-    async def set_ready(self, is_ready: bool) -> None:
+    async def set_ready(self, *, is_ready: bool) -> None:
         """Take or give up this node's keys."""
         rpcnet.current_node().health.set_ready(is_ready)
 
@@ -157,13 +157,13 @@ async def measure(address: str, bystander: Child, second: Child, streams: int) -
             nursery.start_soon(subscribers.listen, room)
         await subscribers.settle(1)
 
-        def set_ready(is_ready: bool) -> None:
-            nursery.start_soon(cluster.stub(Rooms, node="measured").set_ready, is_ready)
+        def set_ready(*, is_ready: bool) -> None:
+            nursery.start_soon(lambda: cluster.stub(Rooms, node="measured").set_ready(is_ready=is_ready))
 
         await subscribers.measure("a node without the service joins", lambda: bystander.send([address]), 1)
         await subscribers.measure("a second node with the service joins", lambda: second.send([address]), 2)
-        await subscribers.measure("the node gives up all its keys", lambda: set_ready(False), 1)
-        await subscribers.measure("the node takes its keys back", lambda: set_ready(True), 2)
+        await subscribers.measure("the node gives up all its keys", lambda: set_ready(is_ready=False), 1)
+        await subscribers.measure("the node takes its keys back", lambda: set_ready(is_ready=True), 2)
         await subscribers.measure("the second node leaves", lambda: second.send("leave"), 1)
         nursery.cancel_scope.cancel()
 

@@ -213,20 +213,17 @@ def rpc(
         allow: a selector over the verified tags of the caller; other callers get ``PermissionDenied``.
         key: the name of a parameter, or of a field as in ``"order.customer"``. Calls with the same value there go to
             the same process, as long as it is available and not much busier than the others.
-        spill_over: how busy the process that owns a key must be before calls go to the key's next owner. Its calls must
-            exceed twice the average of the other owners by this number; ``math.inf`` for never. The default is 8, or
-            the size of a batch if that is larger.
-        end_if_moved: whether a call ends with ``Unavailable``, and its handler is cancelled, as soon as its node or
-            worker process no longer owns its key. A subscriber can then call again, and reaches the new owner. It needs
-            ``key`` and ``spill_over=math.inf``. It is not a part of the contract, so an override may add it.
+        spill_over: by how many calls the owner of a key may exceed twice the average of the other owners, before calls
+            go to the next owner; ``math.inf`` for never. The default is 8, or the size of a batch if that is larger.
+        end_if_moved: whether a call ends with ``Unavailable`` when its key gets another node or worker process, so that
+            a subscriber can call again. It needs ``key`` and ``spill_over=math.inf``. An override may add it.
         concurrency: how many calls of the method may run concurrently in each process. Further calls wait at their
             callers until some node can start them. It is not a part of the contract, so an override may change it.
         timeout: seconds that the handler may run; waiting for a slot, a thread or a batch does not count. It is then
             cancelled, and the caller gets ``DeadlineExceeded``. An override may change this too.
 
     Raises:
-        ConfigError: the decorated object is not a plain function, or an option is invalid; for a selector, with the
-            column.
+        ConfigError: the decorated object is not a plain function, or an option is invalid.
     """
     mark = functools.partial(_mark, idempotent=idempotent, raises=raises, asyncio=asyncio, allow=allow)
     mark = functools.partial(mark, key=key, spill_over=spill_over, end_if_moved=end_if_moved)

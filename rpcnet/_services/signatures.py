@@ -115,15 +115,7 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
     check_name(name, where)
     if name.startswith("_"):
         raise ConfigError(f"{where}: the name of an rpc must not begin with an underscore")
-    # @rpc may have wrapped the method, so that it can be awaited on the service object as on a stub (`direct.py`). That
-    # wrapper must be the outermost one.
-    if is_covered(member):
-        raise ConfigError(f"{where}: there is another decorator above @rpc; put @rpc on top")
-    function = written(member)  # The method without that wrapper.
-    # A decorator without `functools.wraps` leaves a function such as `def wrapper(*args, **kwargs)` in the class. It is
-    # recognized as a closure that has another name than the method, and no annotations.
-    if function.__name__ != name and not own_annotations(function) and getattr(function, "__closure__", None):
-        raise ConfigError(f"{where}: the decorator below @rpc hides the signature; it must use functools.wraps")
+    function = _written_function(member, name, where)
     # Each source overrides the one before it: the assumed annotations, the written ones, and those with constraints.
     hints = _default_hints(function) | _resolve(function, names, where)
     hints |= _constrained(function, names, where)
@@ -157,6 +149,20 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
         timeout=mark.timeout,
         end_if_moved=mark.end_if_moved,
     )
+
+
+def _written_function(member: types.FunctionType, name: str, where: str) -> Callable[..., Any]:
+    """Return a method without the wrapper of ``@rpc``, and reject other decorators that hide it."""
+    # @rpc may have wrapped the method, so that it can be awaited on the service object as on a stub (`direct.py`). That
+    # wrapper must be the outermost one.
+    if is_covered(member):
+        raise ConfigError(f"{where}: there is another decorator above @rpc; put @rpc on top")
+    function = written(member)  # The method without that wrapper.
+    # A decorator without `functools.wraps` leaves a function such as `def wrapper(*args, **kwargs)` in the class. It is
+    # recognized as a closure that has another name than the method, and no annotations.
+    if function.__name__ != name and not own_annotations(function) and getattr(function, "__closure__", None):
+        raise ConfigError(f"{where}: the decorator below @rpc hides the signature; it must use functools.wraps")
+    return function
 
 
 def _concurrency(function: Callable[..., Any], concurrency: int | None, where: str) -> int | None:

@@ -34,7 +34,7 @@ from rpcnet.events import (
 )
 
 from .bus import Bus
-from .channels.snapshots import nodes_of
+from .channels.snapshots import KeyOwners, nodes_of
 from .channels.subscriptions import SubscriptionHub
 
 _FOR_APPLICATIONS = (
@@ -58,7 +58,8 @@ class RegistryTask:
 
     Args:
         bus: the node's bus. The task receives the events for applications and ``LoadReported``, and posts
-            ``RegistrySnapshot`` and ``ReportedLoads``. It publishes ``RegistryChanged`` after each new snapshot.
+            ``RegistrySnapshot``, ``KeyOwners`` and ``ReportedLoads``. It publishes ``RegistryChanged`` after each new
+            snapshot.
         hub: the application's subscriptions.
         is_restart: whether a previous registry task of this node failed; subscribers are told that they may have missed
             an event.
@@ -70,6 +71,7 @@ class RegistryTask:
         self._is_restart = is_restart
         self._mailbox = bus.mailbox("registry", *_FOR_APPLICATIONS, LoadReported)
         self._machine = RegistryMachine()
+        self._posted: RegistrySnapshot | None = None
 
     @enable_ki_protection
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -96,8 +98,10 @@ class RegistryTask:
     def _post_snapshot(self) -> None:
         """Post and announce the snapshot of the current state, if it is new."""
         snapshot = self._machine.snapshot()
-        if snapshot is not self._bus.latest(RegistrySnapshot):
+        if snapshot is not self._posted:
+            self._posted = snapshot
             self._bus.post(snapshot)
+            self._bus.post(KeyOwners(snapshot))
             self._bus.publish(RegistryChanged(at=trio.current_time()))
 
     def _take(self, events: Sequence[ClusterEvent]) -> None:

@@ -20,10 +20,8 @@ import trio
 from trio.lowlevel import enable_ki_protection
 
 from rpcnet._core.balancing.affinity import Owners
-from rpcnet._core.balancing.ejections import KEYS_STAY
 from rpcnet._core.balancing.redialling import DialKey
 from rpcnet._core.membership.load_gossip import LoadMeter
-from rpcnet._core.registry.snapshots import RegistrySnapshot
 from rpcnet._core.signals import LoadChanged, PeerHeard, PeerUnreachable, RegistryChanged, Stalled
 from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._handlers.handler_table import HandlerTable
@@ -35,12 +33,10 @@ from rpcnet._net.rpc.incoming_call import Binding, IncomingCall
 from rpcnet.config import NodeConfig
 from rpcnet.errors import Unavailable
 from rpcnet.events import ClusterEvent, EventsDropped, NodeFailed, NodeLeft, NodeReplaced
-from rpcnet.selectors import Selector
 
 from .bus import Bus
-from .channels.snapshots import nodes_of
+from .channels.snapshots import KeyOwners, nodes_of
 
-_ANY_NODE = Selector()
 _BUSY_INTERVAL = 0.1
 """Seconds between two measurements of the load while the node has work."""
 
@@ -146,10 +142,10 @@ class RpcServerTask:
         """Return whether this node owns the key with a hash, as callers without a selector see it."""
         if self._endpoint.draining.is_set():
             return False  # Callers learn of the drain on their connections, before the registry shows it.
-        snapshot = self._bus.latest(RegistrySnapshot)
-        if snapshot is None:
+        key_owners = self._bus.latest(KeyOwners)
+        if key_owners is None:
             return True  # A standalone server has no cluster.
-        candidates = snapshot.key_owners(service, _ANY_NODE, trio.current_time() - KEYS_STAY)
+        candidates = key_owners.candidates(service, trio.current_time())
         return bool(candidates) and self._owners.first(candidates, key_bucket).name == self._endpoint.name
 
     @enable_ki_protection

@@ -255,15 +255,7 @@ class RetryState:
             self.forget(self._avoided[-1])
 
         waits_for_workers = now < self._waits_until
-        reached_no_handler = isinstance(error, (Unavailable, Unauthenticated)) and error.never_ran
-        if _is_from_drain(error) and self._avoided and self._avoided[-1] not in self._draining:
-            self._draining.append(self._avoided[-1])
-            is_excused = True
-        elif reached_no_handler and waits_for_workers:
-            self._excused_while_waiting += 1
-            is_excused = True
-        else:
-            is_excused = False
+        is_excused = self._excuse(error, waits_for_workers=waits_for_workers)
         counted = self.failures - len(self._draining)
         if waits_for_workers:
             counted -= self._excused_while_waiting
@@ -286,6 +278,17 @@ class RetryState:
         if now + delay >= deadline or not (is_free or self._budget.withdraw()):
             return None
         return delay
+
+    def _excuse(self, error: BaseException, *, waits_for_workers: bool) -> bool:
+        """Return whether a failed attempt does not count towards ``max_attempts``, and record why."""
+        if _is_from_drain(error) and self._avoided and self._avoided[-1] not in self._draining:
+            self._draining.append(self._avoided[-1])
+            return True
+        reached_no_handler = isinstance(error, (Unavailable, Unauthenticated)) and error.never_ran
+        if reached_no_handler and waits_for_workers:
+            self._excused_while_waiting += 1
+            return True
+        return False
 
     def avoid(self, node_id: str) -> None:
         """Record an attempt on this node, which failed or is slow."""

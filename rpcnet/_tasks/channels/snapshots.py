@@ -1,4 +1,4 @@
-"""The snapshots that the membership task posts on the bus, for the other tasks and for the application's views."""
+"""The snapshots that membership and the registry post on the bus, for other tasks and for the application's views."""
 
 from __future__ import annotations
 
@@ -6,9 +6,14 @@ from collections.abc import Mapping
 
 import attrs
 
+from rpcnet._core.balancing.ejections import KEYS_STAY
 from rpcnet._core.membership.members import MemberRecord
+from rpcnet._core.registry.snapshots import RegistrySnapshot
 from rpcnet._tasks.bus import Bus
 from rpcnet.events import NodeInfo
+from rpcnet.selectors import Selector
+
+_ANY_NODE = Selector()
 
 
 @attrs.frozen
@@ -31,6 +36,18 @@ class RefusedAddress:
     """The advertised address."""
     at: float
     """When other nodes last reported this, in Trio time."""
+
+
+@attrs.frozen(eq=False)
+class KeyOwners:
+    """What the RPC server may know of the registry: among which nodes the keys of each service are divided."""
+
+    _registry: RegistrySnapshot
+    """Is immutable, apart from its caches."""
+
+    def candidates(self, service: str, now: float) -> tuple[NodeInfo, ...]:
+        """Return the nodes that own the keys of a service, as callers without a selector see them."""
+        return self._registry.key_owners(service, _ANY_NODE, now - KEYS_STAY)
 
 
 def own_tags(bus: Bus) -> Mapping[str, str]:

@@ -38,6 +38,7 @@ from rpcnet._json.descriptions import Unreadable, read_service
 from rpcnet._json.services import read_json_service
 from rpcnet._json.styles import Style
 from rpcnet.service import BUILTIN_PREFIX
+from rpcnet.statistics import ClientStatistics
 
 from ._errors import log
 from ._methods import Method
@@ -247,7 +248,7 @@ class Catalog:
         }
         return [by_name[name] for name in sorted(by_name)]
 
-    def client_statistics(self) -> rpcnet.ClientStatistics:
+    def client_statistics(self) -> ClientStatistics:
         """Return the counters of the gateway's client."""
         client: rpcnet.ClusterClient = passed(self._cluster)
         return client.statistics()
