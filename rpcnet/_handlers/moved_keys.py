@@ -18,8 +18,8 @@ The rules of this file:
 * All watched calls are checked in a *review* when the registry or a pool has changed, or the node begins to drain.
 * Each call is also checked once at the end of its first second. Besides the grace, that covers a worker process which
   was stalled just long enough to lose a call, but not long enough for its pool to report a change.
-* The caller gets its answer immediately, without waiting for the cancelled handler. The error never says that the call
-  has not run, because middleware may still go on to the handler.
+* The caller gets its answer immediately, without waiting for the cancelled handler. The error only says that the call
+  has not run if it was waiting for a slot. Any other call has reached middleware, which may still go on to the handler.
 * One task makes all checks, and yields between slices of them, so that the node keeps serving meanwhile.
 """
 
@@ -45,8 +45,8 @@ _SLICE_CALLS = 32
 """How many calls are checked without yielding. The handlers of the ended calls all unwind in the next iteration."""
 _HAS_MOVED = "the key of this call has moved to another owner; call again"
 _IS_ELSEWHERE = (
-    "this node does not own the key of this call; call again. If that persists, a selector, node= or a strategy leads "
-    "the call away from its owner, which end_if_moved does not allow"
+    "this node does not own the key of this call; call again. If that persists, the caller cannot reach the owner, or "
+    "a selector, node=, a strategy or a policy such as LoadLimit leads it away, which end_if_moved does not allow"
 )
 
 OwnsKey: TypeAlias = Callable[[str, int], bool]
@@ -139,9 +139,9 @@ class MovedKeys:
         if self._is_at_owner(call, watched):
             watched.was_at_owner = True
         elif watched.was_at_owner:
-            call.end_early(_error_of(watched.handler, _HAS_MOVED))
+            call.end_early(_error_of(call, watched.handler, _HAS_MOVED))
         elif trio.current_time() >= watched.grace_until:
-            call.end_early(_error_of(watched.handler, _IS_ELSEWHERE))
+            call.end_early(_error_of(call, watched.handler, _IS_ELSEWHERE))
 
     def _is_at_owner(self, call: IncomingCall, watched: _Watched) -> bool:
         """Return whether this node owns the key of a call, and the call is not in a wrong worker process."""
@@ -151,7 +151,8 @@ class MovedKeys:
         return self._owns_key is not None and self._owns_key(handler.definition.service_name, watched.key_bucket)
 
 
-def _error_of(handler: Handler, reason: str) -> Unavailable:
-    error = Unavailable(f"{handler.definition.full_name}: {reason}")
+def _error_of(call: IncomingCall, handler: Handler, reason: str) -> Unavailable:
+    waits_for_slot = handler.slots is not None and call in handler.slots.scheduler.held
+    error = Unavailable(f"{handler.definition.full_name}: {reason}", never_ran=waits_for_slot)
     error.key_has_moved = True
     return error

@@ -107,7 +107,7 @@ class RpcServerTask:
                 nursery.start_soon(self._observe, dispatcher, name="rpcnet peers and load")
                 if self._table.ends_moved_calls:
                     await nursery.start(self._table.moved_keys.run, self._owns_key, name="rpcnet moved keys")
-                    nursery.start_soon(self._give_up_keys_in_drain)
+                    nursery.start_soon(self._give_up_keys_in_drain, name="rpcnet keys in a drain")
                 if self._periodic is not None:
                     self._periodic.start(nursery, self._table.periodic, dispatcher.start_own)
                 dispatcher.on_calls()  # Calls may have arrived before this task started.

@@ -46,6 +46,8 @@ if TYPE_CHECKING:
     from random import Random
 
 _DEFAULT_ATTEMPTS = 3
+_NEWS_OF_MOVE = 1.0
+"""Seconds that a retry waits after its key has moved. The former owner usually knows of the move before the caller."""
 _MAX_GROWTHS = 250
 """The wait stops growing after this many failures; a float would overflow not much later."""
 OUTAGE_MEMORY = 60.0
@@ -249,10 +251,10 @@ class RetryState:
         if not self.failures:
             self._waits_until = now + self._wait_for_worker
         self.failures += 1
-        if isinstance(error, Unavailable) and error.key_has_moved and self._avoided:
-            # The key may have moved to another process of the same node. Avoiding that node would then send the retry
-            # to a node without the key's state.
-            self.forget(self._avoided[-1])
+        has_moved = isinstance(error, Unavailable) and error.key_has_moved
+        if has_moved:
+            # Only the key's owner will do, even if it was tried before. It may be another process of the same node.
+            self._avoided = list(self._draining)
 
         waits_for_workers = now < self._waits_until
         is_excused = self._excuse(error, waits_for_workers=waits_for_workers)
@@ -273,6 +275,8 @@ class RetryState:
             return None
 
         delay = rng.random() * policy.backoff(self.failures)
+        if has_moved:
+            delay += _NEWS_OF_MOVE
         # The retry of a job takes nothing from the budget, but ``budget_burst=0`` still turns such retries off.
         is_free = is_excused or (prospect is Prospect.JOB and policy.budget_burst > 0)
         if now + delay >= deadline or not (is_free or self._budget.withdraw()):

@@ -216,14 +216,17 @@ def test_each_draining_node_may_refuse_once_without_using_an_attempt_or_the_budg
     assert retried == [True] * 7 + [False]
 
 
-def test_a_node_is_not_avoided_after_the_key_has_moved_because_it_may_still_own_the_key():
+def test_after_a_key_has_moved_the_retry_waits_for_the_news_and_only_avoids_draining_nodes():
     moved = Unavailable("call again")
     moved.key_has_moved = True
     retries = state(RetryPolicy(max_attempts=4))
-    for node_id, error in [("a", Unavailable("lost")), ("b", moved)]:
+    delays = []
+    draining = Unavailable("b is draining", never_ran=True)
+    for node_id, error in [("a", Unavailable("lost")), ("b", draining), ("c", moved)]:
         retries.avoid(node_id)
-        assert delay_of(retries, error, idempotent=True) is not None
-    assert retries.avoided == ("a",)
+        delays.append(delay_of(retries, error, idempotent=True))
+    assert [delay >= 1 for delay in delays] == [False, False, True]
+    assert retries.avoided == ("b",)
 
 
 def test_only_a_refusal_in_a_drain_shows_that_a_node_is_draining():

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 import trio
-from _room_chat import ROOMS, Chat, Traffic
+from _room_chat import FOLLOWS, ROOMS, Chat, Traffic
 
 import rpcnet
 from rpcnet.testing import random_schedule, run
@@ -135,7 +135,7 @@ def test_a_call_at_another_node_has_a_second_in_which_that_node_may_become_its_o
             await trio.sleep(10)
         assert early.error is None
         assert astray.ended_at - astray.began_at == pytest.approx(1, abs=0.01)
-        assert "a selector, node= or a strategy leads the call away" in astray.error.message
+        assert "a selector, node=, a strategy or a policy such as LoadLimit leads it away" in astray.error.message
 
     run(scenario)
 
@@ -159,54 +159,89 @@ def test_calls_return_to_an_owner_that_was_only_suspected():
 
 
 @pytest.mark.medium
-def test_a_call_that_waits_for_a_slot_ends_without_running():
+@pytest.mark.parametrize("change", ["new owner", "drain"])
+def test_a_call_that_waits_for_a_slot_runs_only_at_the_new_owner_although_it_is_not_idempotent(change):
     async def scenario(cluster):
-        chat, errors = Chat(), {}
-        [old] = await cluster.start(1, services=lambda _: [chat])
-        [new], node = await started(cluster, 1)
-        staying, moving = (next(r for r in ROOMS if owner_of(node, r) == handle.name) for handle in (old, new))
-        new.node.health.set_ready(False)
-        await trio.sleep(3)
+        old_chat, new_chat = Chat(), Chat()
+        [old] = await cluster.start(1, services=lambda _: [old_chat])
+        [new] = await cluster.start(1, services=lambda _: [new_chat])
+        _, node = await started(cluster, 0)
+        first, waiting, *_ = (room for room in ROOMS if owner_of(node, room) == old.name)
+        if change == "new owner":
+            waiting = next(room for room in ROOMS if owner_of(node, room) == new.name)
+            new.node.health.set_ready(False)
+            await trio.sleep(3)
+        errors = {}
 
         async def call(room):
             with pytest.raises(rpcnet.Unavailable) as raised:
                 await node.stub(Chat).alone(room)
-            errors[room] = raised.value
+            errors[room] = raised.value.never_ran
 
         async with trio.open_nursery() as nursery:
-            for room in (staying, moving):
+            for room in (first, waiting):
                 nursery.start_soon(call, room)
                 await trio.sleep(2)
             assert old.node.statistics().waiting_calls == {"Chat": 1}
-            new.node.health.set_ready(True)
-            await trio.sleep(3)
-            assert list(errors) == [moving]
-            assert errors[moving].key_has_moved
-            assert old.node.statistics().waiting_calls == {"Chat": 0}
+            if change == "drain":
+                await old.node.drain()
+            else:
+                new.node.health.set_ready(True)
+            await trio.sleep(4)
+            assert errors == ({first: False} if change == "drain" else {})
+            assert not any(old.node.statistics().waiting_calls.values())
             nursery.cancel_scope.cancel()
         await trio.sleep(1)
-        assert list(chat.listeners["alone"]) == [staying]
+        assert [list(chat.listeners["alone"]) for chat in (old_chat, new_chat)] == [[first], [waiting]]
         assert old.node.statistics().active_calls == 0
 
     run(scenario)
 
 
 @pytest.mark.medium
-def test_an_idempotent_call_is_retried_at_the_new_owner():
+@pytest.mark.parametrize("seconds", [0.9, 10], ids=["shorter than the grace", "long"])
+@pytest.mark.parametrize("change", ["join", "not ready"])
+def test_an_idempotent_call_is_retried_at_the_new_owner(change, seconds):
     async def scenario(cluster):
-        _, node = await started(cluster, 2)
+        handles, node = await started(cluster, 2)
         answers = {}
 
         async def poll(room):
-            answers[room] = await node.stub(Chat).poll(room, 10)
+            answers[room] = await node.stub(Chat).poll(room, seconds)
 
+        before = {room: owner_of(node, room) for room in ROOMS[:12]}
         async with trio.open_nursery() as nursery:
-            for room in ROOMS:
+            for room in before:
                 nursery.start_soon(poll, room)
-            await trio.sleep(2)
-            [new] = await cluster.start(1, services=chats)
-        assert answers == {room: owner_of(node, room) for room in ROOMS}
-        assert new.name in answers.values()
+            await trio.sleep(0.1)
+            if change == "join":
+                await cluster.start(1, services=chats)
+            else:
+                handles[0].node.health.set_ready(False)
+        assert answers == {room: owner_of(node, room) for room in before} != before
+
+    run(scenario)
+
+
+@pytest.mark.medium
+def test_a_retry_returns_to_an_owner_that_has_failed_the_call_once():
+    reached = []
+
+    @rpcnet.service
+    class Flaky:
+        @rpcnet.rpc(key="room", idempotent=True, **FOLLOWS)
+        async def poll(self, room: str) -> None:
+            reached.append(rpcnet.current_node().name)
+            if len(reached) == 1:
+                raise rpcnet.Unavailable("once")
+            await trio.sleep(5)
+
+    async def scenario(cluster):
+        [handle, _] = await cluster.start(2, services=lambda _: [Flaky()])
+        await cluster.converged()
+        await handle.node.stub(Flaky).poll("lobby")
+        first, second = (owner.name for owner in handle.node.workers.owners(Flaky, "lobby"))
+        assert reached == [first, second, first]
 
     run(scenario)
 
