@@ -16,7 +16,7 @@ import pytest
 
 import rpcnet
 from rpcnet._clients.keys import Keys
-from rpcnet._core.balancing.affinity import Owners, bucket_of, first_uncrowded, process_order, threshold_in
+from rpcnet._core.balancing.affinity import Owners, bucket_of, first_uncrowded, owners_of, process_order, threshold_in
 from rpcnet._core.balancing.load_estimator import Loads
 from rpcnet._core.calls import bodies
 from rpcnet._core.codec.typed_arrays import Parts
@@ -298,6 +298,18 @@ def test_an_owner_is_compared_with_the_whole_loads_of_the_others(others, whole, 
     loads = Loads(dict(zip(order, others, strict=True)), whole=dict(zip(order, whole, strict=True)))
     view = rpcnet.WorkerView(nodes, {}, random.Random(1), key="key", loads=loads)
     assert rpcnet.ConsistentHash(spill_over=8).select(view).id == order[place]
+
+
+def test_the_owners_of_a_key_are_chosen_in_turn_as_each_one_goes():
+    nodes = tuple(NodeInfo(name, name, "127.0.0.1:1", 1, 0, NodeState.ALIVE) for name in "abcde")
+    owners = Owners()
+    for key in map(str, range(20)):
+        left = nodes
+        for owner in owners_of(key, nodes):
+            view = rpcnet.WorkerView(left, {}, random.Random(1), key=key)
+            assert owner is rpcnet.ConsistentHash().select(view) is owners.first(left, bucket_of(key))
+            left = tuple(node for node in left if node is not owner)
+        assert left == ()
 
 
 # --- the wire
