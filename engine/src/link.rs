@@ -145,8 +145,9 @@ impl Link {
 
     /// Tell a peer that is close to its limit about every further stream that it may open.
     ///
-    /// Quinn only announces them when they exceed an eighth of the limit. If the other streams last for hours, a call
-    /// would wait that long. The eighth of a limit of zero is zero, and a lower limit takes nothing back.
+    /// Quinn only announces free streams when they exceed an eighth of the limit. If the other streams last for hours,
+    /// a call would wait that long. Setting the limit to zero for a moment makes quinn announce all free streams, and
+    /// does not revoke any stream that the peer may already open.
     pub fn announce_free_streams(&mut self) {
         for dir in [Dir::Bi, Dir::Uni] {
             let allowed = u32::try_from(self.quic.max_concurrent_streams(dir)).unwrap_or(self.max_streams);

@@ -2,7 +2,7 @@
 
 Calls with the same key go to one node, and there to one worker process: the key's *owner*. But a long call stays where
 it began. For example, a client listens to the room "lobby" at node A. Node B joins and becomes the room's owner, so new
-messages go to B, and the listener would wait at A for ever. Instead, A ends the call with ``Unavailable``, and the
+messages go to B, and the listener would wait at A forever. Instead, A ends the call with ``Unavailable``, and the
 client calls again.
 
 The node only knows a key by its hash, the key's *bucket*, which the caller sends. So the node judges exactly the key by

@@ -202,8 +202,8 @@ class Owners:
         if load < spill_over:  # The owner is not crowded, however idle the others are.
             return owner
         # Add up the calls on all candidates. `workers.active` has this client's calls by node id, and `loads.others`
-        # those of other clients; `repeat(0)` is the default for `get`. The whole loads are at least as high, so this
-        # cheap check settles most calls.
+        # has the calls of other clients; `repeat(0)` is the default for `get`. The whole loads are at least as high as
+        # this total. So an owner that has room here needs no comparison with them, which would order all nodes.
         total = sum(
             [sum(map(calls.get, buckets.hashes, repeat(0))) for calls in (workers.active, workers.loads.others)]
         )

@@ -253,7 +253,8 @@ class RetryState:
         self.failures += 1
         has_moved = isinstance(error, Unavailable) and error.key_has_moved
         if has_moved:
-            # Only the key's owner will do, even if it was tried before. It may be another process of the same node.
+            # The retry must reach the key's owner, even if that node was tried before. For example, the key may have
+            # moved to another process of the same node.
             self._avoided = list(self._draining)
 
         waits_for_workers = now < self._waits_until
