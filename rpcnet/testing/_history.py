@@ -9,11 +9,14 @@ The rules of this file:
 * An operation is pending from its start until it gets a result. So the operation of a crashed caller, whose code never
   runs again, needs no special treatment.
 * The check never passes by accident: a block that forgets its result and a search that gives up both raise an error.
+* An exception in a block means an unknown outcome, which no order can contradict. If that has probably hidden the
+  answers of a store, a check that passes issues a warning. Errors that faults cause are normal, and get no warning.
 """
 
 from __future__ import annotations
 
-import reprlib
+import warnings
+from collections import Counter
 from collections.abc import Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import count
@@ -21,18 +24,20 @@ from typing import Any, cast
 
 import attrs
 
+from rpcnet._middleware.middleware import sole_error
 from rpcnet._util.checks import check_whole, checked
-from rpcnet.errors import ConfigError, StatusError
+from rpcnet.errors import ApplicationError, ConfigError, Status, StatusError
 
-from ._linearizing import Model, Operation, OutOfStepsError, Search, check_hashable
+from ._linearizing import Model, Operation, OutOfStepsError, Search, check_hashable, shown
 from ._nodes import current_process
 from ._observing import no_attempt_ran
 
 _MAX_SHOWN = 10
 """How many operations each list in an error shows."""
-_REPR = reprlib.Repr()
-_REPR.maxstring = _REPR.maxother = 100
-_REPR.maxlist = _REPR.maxtuple = _REPR.maxset = _REPR.maxfrozenset = _REPR.maxdict = 20
+_MIN_WITHOUT_RESULT = 5
+"""Faults can easily leave a few operations of one name without any result. This many are worth a warning."""
+_ANSWERS = (Status.NOT_FOUND, Status.ALREADY_EXISTS, Status.OUT_OF_RANGE)
+"""The statuses that tell the caller something about the state of a store."""
 
 
 class NotLinearizable(AssertionError):
@@ -59,6 +64,8 @@ class _Recorded(Operation):
     """Whether the test has said that the operation had no effect."""
     never_ran: bool = False
     """Whether the error of the operation has said that."""
+    lost_answer: type[BaseException] | None = None
+    """The class of the exception that has left the block, if that exception looks like an answer."""
 
 
 class Recording:
@@ -74,7 +81,7 @@ class Recording:
     def result(self) -> Any:
         """The result of the operation. Assigning it ends the operation."""
         if self._operation.is_pending:
-            raise AttributeError(f"{_call(self._operation)} has no result")
+            raise AttributeError(f"{self._operation} has no result")
         return self._operation.result
 
     @result.setter
@@ -91,7 +98,7 @@ class Recording:
 
     def _check_is_open(self) -> None:
         if not _is_open(self._operation):
-            raise RuntimeError(f"{_call(self._operation)} has already ended; record each operation in its own block")
+            raise RuntimeError(f"{self._operation} has already ended; record each operation in its own block")
 
 
 class History:
@@ -110,7 +117,8 @@ class History:
 
         If the block raises, is cancelled or never ends, the outcome is unknown: the operation may take effect at any
         later time, or never. If the block raises the error of a call whose attempts all had ``never_ran``, or calls
-        ``operation.discard()``, the operation is left out. The block does not catch exceptions.
+        ``operation.discard()``, the operation is left out. The block does not catch exceptions. So catch an answer such
+        as ``NotFound`` inside the block, and assign a result for it.
 
         Args:
             name: the name of the operation, for the model.
@@ -129,21 +137,26 @@ class History:
         self._by_key.setdefault(key, []).append(operation)
         try:
             yield Recording(operation, self._positions)
-        except StatusError as error:
-            operation.never_ran = no_attempt_ran(error) and _is_open(operation)
+        except Exception as error:
+            if _is_open(operation):
+                _note_error(operation, error)
             raise
         if _is_open(operation):
             raise RuntimeError(
-                f"the block of {_call(operation)} has ended without a result: assign operation.result, even if it is "
+                f"the block of {operation} has ended without a result: assign operation.result, even if it is "
                 "None. If the outcome is unknown, let the exception or the timeout leave the block"
             )
 
     def check(self, model: Model, *, initial: Hashable = None, max_steps: int = 1_000_000) -> None:
         """Check that the operations so far are linearizable. Operations that are in progress have unknown outcomes.
 
+        If the check passes, it issues a ``RuntimeWarning`` if an answer such as ``NotFound`` has left a block, or if
+        five or more operations have one name and none of them has a result.
+
         Args:
             model: a plain function ``model(state, name, *arguments)`` that performs one operation, and returns the pair
-                of the next state and the result. States must be hashable. Results are compared with ``==``.
+                of the next state and the result. States must be hashable. Results are compared with ``==``. If the
+                model changes the attributes and containers of its state in place, the check undoes these changes.
             initial: the first state of each key.
             max_steps: how often the search may call the model for each key.
 
@@ -161,29 +174,93 @@ class History:
         for key, recorded in list(self._by_key.items()):
             # Real threads may append operations in another order than that of their starts.
             operations = sorted((item for item in recorded if not item.is_discarded), key=lambda item: item.start)
-            search = Search([item for item in operations if not item.never_ran], model, initial, max_steps)
-            try:
-                is_linearizable = search.run()
-            except OutOfStepsError:
-                inconclusive = inconclusive or _inconclusive(key, search, max_steps)
-                continue
-            if not is_linearizable:
+            with Search([item for item in operations if not item.never_ran], model, initial, max_steps) as search:
+                try:
+                    if search.run():
+                        continue
+                except OutOfStepsError:
+                    inconclusive = inconclusive or _inconclusive(key, search, max_steps)
+                    continue
                 lines = _explanation(key, search)
-                lines += _doubts_about_never_ran(operations, Search(operations, model, initial, max_steps))
-                error = NotLinearizable("\n".join(lines))
-                error.at = _culprit(search).ended_at
-                raise error
+            with Search(operations, model, initial, max_steps) as lenient:
+                lines += _doubts_about_never_ran(operations, lenient)
+            error = NotLinearizable("\n".join(lines))
+            error.at = _culprit(search).ended_at
+            raise error
         if inconclusive is not None:
             raise inconclusive
+        for message in _blind_spots(self._operations()):
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
+
+    def _operations(self) -> list[_Recorded]:
+        """Return the operations of all keys that the test has not discarded."""
+        return [item for recorded in list(self._by_key.values()) for item in recorded if not item.is_discarded]
 
 
 def _is_open(operation: _Recorded) -> bool:
     return operation.is_pending and not operation.is_discarded
 
 
+def _note_error(operation: _Recorded, error: Exception) -> None:
+    """Note what an exception that leaves the block of an open operation says about that operation."""
+    operation.never_ran = isinstance(error, StatusError) and no_attempt_ran(error)
+    cause = sole_error(error)
+    if not operation.never_ran and _looks_like_answer(cause):
+        operation.lost_answer = type(cause)
+
+
+def _looks_like_answer(error: BaseException) -> bool:
+    """Return whether an exception probably describes the state of a store, and not a fault."""
+    if isinstance(error, ApplicationError) and error.status is ApplicationError.status:
+        return True
+    return isinstance(error, StatusError) and error.status in _ANSWERS
+
+
 def _true_time() -> float | None:
     process = current_process()
     return None if process is None else process.environment.network.clock()
+
+
+# --- warnings
+
+
+def _blind_spots(operations: Sequence[_Recorded]) -> Iterator[str]:
+    """Yield a warning for each name of operations whose answers a check has probably not seen.
+
+    The texts have no counts and no arguments, so that pytest shows a warning only once for all seeds of a search.
+    """
+    counts = Counter(operation.name for operation in operations)
+    names_with_results = {operation.name for operation in operations if not operation.is_pending}
+    lost_answers = _lost_answers(operations)
+    for name, n_operations in counts.items():
+        if name in lost_answers:
+            yield (
+                f"{lost_answers[name].__name__} has left the block of {name!r}, which counts as an unknown outcome, so "
+                "this answer was not checked. Catch it in the block, and assign operation.result, or call "
+                "operation.discard() if the request was refused. If the outcome is really unknown, raise another error"
+            )
+        elif name not in names_with_results and n_operations >= _MIN_WITHOUT_RESULT:
+            yield (
+                f"no operation {name!r} has a result, so no answer to it was checked. If an exception is its answer, "
+                "catch the exception in the block, and assign operation.result"
+            )
+
+
+def _lost_answers(operations: Sequence[_Recorded]) -> dict[str, type[BaseException]]:
+    """Return the class of an answer that has left a block, by the name of the operation."""
+    all_names = {operation.name for operation in operations}
+    names_by_answer: dict[type[BaseException], set[str]] = {}
+    for operation in operations:
+        if operation.lost_answer is not None:
+            names_by_answer.setdefault(operation.lost_answer, set()).add(operation.name)
+
+    answers: dict[str, type[BaseException]] = {}
+    for answer, names in names_by_answer.items():
+        # An error that reads and writes get alike, such as a `NotLeader`, describes the server and not its data.
+        hits_every_operation = len(names) > 1 and names == all_names
+        if not (hits_every_operation and issubclass(answer, ApplicationError)):
+            answers |= dict.fromkeys(names, answer)
+    return answers
 
 
 # --- errors
@@ -199,33 +276,32 @@ def _inconclusive(key: Hashable, search: Search, max_steps: int) -> CheckInconcl
 
 def _culprit(search: Search) -> _Recorded:
     """Return the operation that blocks the longest order: of those that cannot follow, the one that ends first."""
-    completed, _ = search.candidates(search.longest)
-    return cast("_Recorded", min((search.completed[index] for index in completed), key=lambda operation: operation.end))
+    return cast("_Recorded", search.first_missing(search.longest))
 
 
 def _explanation(key: Hashable, search: Search) -> list[str]:
     """Return the lines of a ``NotLinearizable``, given a search that has failed."""
     longest = search.longest
-    completed, pending = search.candidates(longest)
-    stuck = [search.completed[index] for index in completed]
+    stuck = search.completed_candidates(longest)
+    pending = search.pending_candidates(longest)
     culprit = _culprit(search)
     _, expected = search.apply(longest.state, culprit)
     lines = [
-        f"{_subject(key)} is not linearizable: {_outcome(culprit)}, but the model returns {_REPR.repr(expected)}",
+        f"{_subject(key)} is not linearizable: {_outcome(culprit)}, but the model returns {shown(expected)}",
         f"The longest valid order has {longest.n_completed} of the {len(search.completed)} completed operations:",
     ]
     steps = longest.steps()
     if len(steps) > _MAX_SHOWN:
         lines.append(f"  ... {len(steps) - _MAX_SHOWN} earlier operations")
-    lines += [f"{_line(operation)}; state {_REPR.repr(state)}" for operation, state in steps[-_MAX_SHOWN:]]
+    lines += [f"{_line(operation)}; state {search.shown_state(state)}" for operation, state in steps[-_MAX_SHOWN:]]
 
-    lines.append(f"In the state {_REPR.repr(longest.state)}, none of these can follow:")
+    lines.append(f"In the state {search.shown_state(longest.state)}, none of these can follow:")
     for operation in stuck[:_MAX_SHOWN]:
         _, expected = search.apply(longest.state, operation)
-        lines.append(f"{_line(operation)}; the model returns {_REPR.repr(expected)}")
+        lines.append(f"{_line(operation)}; the model returns {shown(expected)}")
     if pending:
         lines.append(f"No operation with an unknown outcome helps. The latest of {len(pending)}:")
-        lines += [_line(search.pending[index]) for index in pending[-_MAX_SHOWN // 2 :]]
+        lines += [_line(operation) for operation in pending[-_MAX_SHOWN // 2 :]]
     return lines
 
 
@@ -248,17 +324,13 @@ def _doubts_about_never_ran(operations: Sequence[_Recorded], lenient: Search) ->
 
 
 def _subject(key: Hashable) -> str:
-    return "the history" if key is None else f"the history of key {_REPR.repr(key)}"
-
-
-def _call(operation: Operation) -> str:
-    return f"{operation.name}({', '.join(map(_REPR.repr, operation.arguments))})"
+    return "the history" if key is None else f"the history of key {shown(key)}"
 
 
 def _outcome(operation: Operation) -> str:
     if operation.is_pending:
-        return f"{_call(operation)} has an unknown outcome"
-    return f"{_call(operation)} returned {_REPR.repr(operation.result)}"
+        return f"{operation} has an unknown outcome"
+    return f"{operation} returned {shown(operation.result)}"
 
 
 def _line(operation: Operation) -> str:

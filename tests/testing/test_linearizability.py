@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
+import functools
 import itertools
+import logging
 import math
+import sqlite3
+import sys
+import threading
 import time
-from contextlib import ExitStack, suppress
+from collections import OrderedDict, deque
+from contextlib import ExitStack, closing, suppress
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 import trio
 
 import rpcnet
-from rpcnet.testing import CheckInconclusive, History, NotLinearizable, SimulatedCluster, run
+from rpcnet.testing import CheckInconclusive, History, NotLinearizable, SimulatedCluster, _model_states, run
 
 
 def register(state, name, *arguments):
@@ -42,9 +50,9 @@ def failed(history: History, *operation, error: Exception | None = None, key=Non
         raise error or rpcnet.DeadlineExceeded()
 
 
-def is_linearizable(history: History, model=register) -> bool:
+def is_linearizable(history: History, model=register, initial=None) -> bool:
     try:
-        history.check(model)
+        history.check(model, initial=initial)
     except NotLinearizable:
         return False
     return True
@@ -78,28 +86,35 @@ def by_brute_force(operations: list[dict], model) -> bool:
     return any(is_valid(order) for subset in subsets for order in itertools.permutations([*known, *subset]))
 
 
+def random_history(seed: int, model) -> tuple[History, list[dict]]:
+    """Return a history of up to six overlapping operations, and the same operations for ``by_brute_force``."""
+    rng = Random(seed)
+    history = History()
+    operations, running = [], []
+    with suppress(TimeoutError), ExitStack() as blocks:
+        for position in range(12):
+            if running and (len(operations) == 6 or rng.random() < 0.5):
+                operation, recording = running.pop(rng.randrange(len(running)))
+                if rng.random() < 0.7:
+                    recording.result = operation["result"]
+                    operation["end"] = position
+            elif len(operations) < 6:
+                call, result = random_operation(rng, model)
+                operations.append({"call": call, "result": result, "start": position, "end": math.inf})
+                running.append((operations[-1], blocks.enter_context(history.record(*call))))
+        raise TimeoutError  # The operations without a result have an unknown outcome.
+    return history, operations
+
+
 @pytest.mark.medium
+@pytest.mark.filterwarnings("ignore:no operation .* has a result")  # That happens by chance.
 @pytest.mark.parametrize("model", [register, queue])
 @pytest.mark.parametrize("max_subsets", [0, 32])
 def test_the_verdict_is_that_of_a_brute_force_search(model, max_subsets: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rpcnet.testing._linearizing._MAX_SUBSETS", max_subsets)  # 0 leaves Lowe's memoization alone.
     verdicts = []
     for seed in range(300):
-        rng = Random(seed)
-        history = History()
-        operations, running = [], []
-        with suppress(TimeoutError), ExitStack() as blocks:
-            for position in range(12):
-                if running and (len(operations) == 6 or rng.random() < 0.5):
-                    operation, recording = running.pop(rng.randrange(len(running)))
-                    if rng.random() < 0.7:
-                        recording.result = operation["result"]
-                        operation["end"] = position
-                elif len(operations) < 6:
-                    call, result = random_operation(rng, model)
-                    operations.append({"call": call, "result": result, "start": position, "end": math.inf})
-                    running.append((operations[-1], blocks.enter_context(history.record(*call))))
-            raise TimeoutError  # The operations without a result have an unknown outcome.
+        history, operations = random_history(seed, model)
         verdicts.append(is_linearizable(history, model))
         assert verdicts[-1] == by_brute_force(operations, model), seed
     assert 50 < sum(verdicts) < 250
@@ -201,6 +216,335 @@ def test_invalid_use_is_refused() -> None:
     ]:
         with pytest.raises(rpcnet.ConfigError, match=message):
             call()
+
+
+def lines_run_by_check(history: History) -> int:
+    """Return how many lines of Python a check executes, which unlike its time is the same on every machine."""
+    lines = itertools.count()
+
+    def trace(*_):
+        next(lines)
+        return trace
+
+    usual_trace = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        history.check(register)
+    finally:
+        sys.settrace(usual_trace)
+    return next(lines)
+
+
+def with_a_slow_read(size: int) -> History:
+    history = History()
+    with history.record("read") as read:
+        for value in range(size):
+            completed(history, "write", value)
+        read.result = size - 1
+    return history
+
+
+def with_equal_unknown_outcomes(size: int) -> History:
+    history = History()
+    completed(history, "read")
+    for value in range(size):
+        failed(history, "read")
+        completed(history, "write", value)
+    return history
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("make_history", [with_a_slow_read, with_equal_unknown_outcomes])
+def test_the_work_is_linear_although_operations_stay_open(make_history) -> None:
+    assert lines_run_by_check(make_history(400)) < 4.5 * lines_run_by_check(make_history(100))
+
+
+# --- models that change their state in place
+
+
+class Missing:
+    """The class of a sentinel, which looks like a fake before its first change."""
+
+
+MISSING = Missing()
+
+
+class FakeRegister:
+    value = MISSING
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()  # This cannot be copied.
+
+    def perform(self, *call):
+        with self.lock:
+            self.value, result = register(None if self.value is MISSING else self.value, *call)
+        return result
+
+
+@dataclasses.dataclass(unsafe_hash=True)
+class RegisterWithEquality:
+    value: int | None = None
+
+    def perform(self, *call):
+        self.value, result = register(self.value, *call)
+        return result
+
+
+class RegisterWithSlot:
+    __slots__ = ("__value",)
+
+    def perform(self, *call):
+        self.__value, result = register(getattr(self, "_RegisterWithSlot__value", None), *call)
+        return result
+
+
+class RegisterInSet:
+    def __init__(self) -> None:
+        self.values = {None}
+
+    def perform(self, *call):
+        value, result = register(self.values.pop(), *call)
+        self.values.add(value)
+        return result
+
+
+class FakeQueue:
+    def __init__(self, container) -> None:
+        self.queues = {"jobs": container()}
+
+    def perform(self, name, *arguments):
+        jobs = self.queues["jobs"]
+        if name == "push":
+            return jobs.extend(arguments)
+        first = next(iter(jobs), None)
+        if jobs:
+            del jobs[0]
+        return first
+
+
+class QueueInDict(OrderedDict):
+    __hash__ = object.__hash__
+
+    def perform(self, name, *arguments):
+        if name == "push":
+            return self.update({max(self, default=0) + 1: arguments[0]})
+        return self.popitem(last=False)[1] if self else None
+
+
+@dataclasses.dataclass(frozen=True)
+class Job:
+    value: int
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class FrozenQueue:
+    jobs: list[Job] = dataclasses.field(default_factory=list)
+
+    def perform(self, name, *arguments):
+        if name == "push":
+            return self.jobs.append(Job(*arguments))
+        return self.jobs.pop(0).value if self.jobs else None
+
+
+def in_place(fake, *call):
+    return fake, fake.perform(*call)
+
+
+@pytest.mark.medium
+@pytest.mark.filterwarnings("ignore:no operation .* has a result")  # That happens by chance.
+@pytest.mark.parametrize(
+    ("pure_model", "make_fake"),
+    [
+        *[(register, fake) for fake in (FakeRegister, RegisterWithEquality, RegisterWithSlot, RegisterInSet)],
+        *[(queue, functools.partial(FakeQueue, container)) for container in (list, deque, bytearray)],
+        (queue, QueueInDict),
+        (queue, FrozenQueue),
+    ],
+)
+def test_a_model_that_changes_its_state_gets_the_verdict_of_a_brute_force_search(pure_model, make_fake) -> None:
+    def inside_a_tuple(state, *call):
+        return state, state[0].perform(*call)
+
+    fake = make_fake()  # Each check must leave the fake as it was.
+    verdicts = []
+    for seed in range(100):
+        history, operations = random_history(seed, pure_model)
+        verdicts.append(by_brute_force(operations, pure_model))
+        assert is_linearizable(history, in_place, fake) == verdicts[-1], seed
+        assert is_linearizable(history, inside_a_tuple, (fake,)) == verdicts[-1], seed
+    assert 15 < sum(verdicts) < 85
+
+
+def test_keys_do_not_share_a_state_that_changes_in_place() -> None:
+    history = History()
+    completed(history, "write", 1, key="a")
+    completed(history, "read", result=None, key="b")
+    assert is_linearizable(history, in_place, FakeRegister())
+    completed(history, "read", result=1, key="b")
+    assert not is_linearizable(history, in_place, FakeRegister())
+
+
+def test_an_argument_that_becomes_a_part_of_the_state_is_the_same_in_every_order() -> None:
+    def model(fake, name, *arguments):
+        if name == "set":
+            fake.value = arguments[0]
+        elif name == "append" and fake.value is not MISSING:
+            fake.value.append(arguments[0])
+        return fake, fake.value if name == "get" else None
+
+    history = History()
+    with history.record("set", []) as first, history.record("append", 1) as second:
+        first.result = second.result = None
+    completed(history, "get", result=[])
+    assert is_linearizable(history, model, FakeRegister())
+
+
+def test_equal_contents_of_a_changed_state_are_searched_only_once() -> None:
+    history = History()
+    with ExitStack() as blocks:
+        for write in [blocks.enter_context(history.record("write", value)) for value in range(6)]:
+            write.result = None
+    completed(history, "read", result="never written")
+    with pytest.raises(NotLinearizable):
+        history.check(in_place, initial=FakeRegister(), max_steps=600)  # There are 720 orders.
+
+
+def test_frozen_objects_in_a_state_are_not_read_at_every_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    read = Mock(wraps=_model_states._read)
+    monkeypatch.setattr(_model_states, "_read", read)
+    history = History()
+    for value in range(50):
+        completed(history, "push", Job(value))
+    history.check(queue)
+    assert read.call_count < 4 * 50
+
+
+def test_the_error_shows_each_state_as_it_was() -> None:
+    history = History()
+    completed(history, "write", 1)
+    completed(history, "write", 2)
+    completed(history, "read", result=1)
+    with pytest.raises(NotLinearizable, match=r"write\(1\).*\(value=1\)\n.*write\(2\).*\(value=2\)\n"):
+        history.check(in_place, initial=RegisterWithEquality())
+
+
+def test_a_state_with_a_database_and_a_logger_works_for_one_client(caplog: pytest.LogCaptureFixture) -> None:
+    class Table:
+        def __init__(self, database: sqlite3.Connection) -> None:
+            self.database = database
+            self.log = logging.getLogger("table")
+            self.n_calls = 0
+
+        def perform(self, _name):
+            self.n_calls += 1
+            self.log.warning("inserts")
+            return self.database.execute("INSERT INTO numbers VALUES (0)").lastrowid
+
+    history = History()
+    for number in (1, 2, 3):
+        completed(history, "insert", result=number)
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("CREATE TABLE numbers (number)")
+        history.check(in_place, initial=Table(database))
+    assert caplog.messages == ["inserts"] * 3
+
+
+def test_an_exception_of_the_model_names_the_operation_and_the_state() -> None:
+    def strict_queue(state, name, *arguments):
+        return ((*state, *arguments), None) if name == "push" else (state[1:], state[0])
+
+    history = History()
+    with history.record("pop") as pop:
+        completed(history, "push", 1)
+        pop.result = 1
+    with pytest.raises(IndexError, match=r"for pop\(\) in the state \(\)\. .* orders that have not happened"):
+        history.check(strict_queue, initial=())
+
+
+# --- answers that the check cannot see
+
+
+class NoSuchKey(rpcnet.ApplicationError):
+    pass
+
+
+class NoQuorum(rpcnet.ApplicationError):
+    status = rpcnet.Status.UNAVAILABLE
+
+
+def after_a_write_and_a_read() -> History:
+    history = History()
+    completed(history, "write", 1)
+    completed(history, "read", result=1)
+    return history
+
+
+@pytest.mark.parametrize(
+    ("error", "name"),
+    [
+        (rpcnet.NotFound(), "NotFound"),
+        (rpcnet.AlreadyExists(), "AlreadyExists"),
+        (NoSuchKey(), "NoSuchKey"),
+        (ExceptionGroup("of a nursery", [rpcnet.NotFound()]), "NotFound"),
+    ],
+)
+def test_an_answer_that_has_left_a_block_gets_a_warning(error: Exception, name: str) -> None:
+    history = after_a_write_and_a_read()
+    failed(history, "read", error=error)
+    with pytest.warns(RuntimeWarning, match=f"{name} has left the block of 'read'") as caught:
+        history.check(register)
+    assert [warning.filename for warning in caught] == [__file__]
+
+
+@pytest.mark.parametrize(
+    "error",
+    [rpcnet.Unavailable(), rpcnet.FailedPrecondition(), rpcnet.Aborted(), TimeoutError(), NoQuorum()],
+    ids=repr,
+)
+def test_an_error_that_a_fault_may_cause_gets_no_warning(error: Exception) -> None:
+    history = after_a_write_and_a_read()
+    for _ in range(10):
+        failed(history, "read", error=error, key="without any result")
+    history.check(register)
+
+
+def test_an_application_error_that_every_kind_of_operation_gets_is_not_taken_for_an_answer() -> None:
+    class NotLeader(rpcnet.ApplicationError):
+        pass
+
+    history = after_a_write_and_a_read()
+    failed(history, "read", error=NotLeader())
+    failed(history, "write", 2, error=NotLeader())
+    history.check(register)
+
+
+def test_an_answer_that_is_recorded_and_raised_again_gets_no_warning() -> None:
+    history = History()
+    with suppress(rpcnet.NotFound), history.record("read") as operation:
+        operation.result = None
+        raise rpcnet.NotFound
+    history.check(register)
+
+
+@pytest.mark.parametrize("error", [KeyError(), rpcnet.Unimplemented(never_ran=True)], ids=repr)
+def test_five_operations_of_a_name_without_any_result_get_a_warning(error: Exception) -> None:
+    history = History()
+    completed(history, "write", 1)
+    for key in range(4):
+        failed(history, "read", error=error, key=key)
+    with history.record("read") as refused:
+        refused.discard()
+    history.check(register)
+    failed(history, "read", error=error)
+    with pytest.warns(RuntimeWarning, match="no operation 'read' has a result"):
+        history.check(register)
+
+
+def test_no_warning_hides_a_violation() -> None:
+    history = after_a_write_and_a_read()
+    failed(history, "read", error=rpcnet.NotFound())
+    completed(history, "read", result=2)
+    assert not is_linearizable(history)
 
 
 # --- in simulations
