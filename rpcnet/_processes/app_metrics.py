@@ -13,12 +13,20 @@ The rules of this file:
   process ends.
 * If processes disagree about the type or the buckets of a metric, as after a reload, the metric starts again with the
   values of the newest process.
+* A *collector* is an entry of a registry, such as a gauge with a function. If it raises or hangs, only its own metrics
+  are left out. Its summed values are repeated from its last success, because Prometheus takes a lower sum for a reset.
+* Collectors may share a database connection, so they are read one after another, unless one of them hangs.
 """
 
 from __future__ import annotations
 
+import copy
 import logging
+import math
 import sys
+import threading
+import time
+from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -29,6 +37,10 @@ from rpcnet._handlers.processes.app_metrics import Family
 log = logging.getLogger("rpcnet.node")
 COLLECT_TIMEOUT = 3.0
 """Seconds; Prometheus waits for ten by default."""
+_SECOND_PASS_TIMEOUT = 0.5
+"""Seconds for the collectors that were queued behind a hanging collector, and for those that are known to be slow."""
+_LOG_INTERVAL = 600.0
+"""The minimum number of seconds between two log records about the same collector."""
 _CUMULATIVE = ("counter", "histogram", "summary")
 
 
@@ -48,26 +60,171 @@ class AppMetrics:
 
     def __init__(self, client_middleware: Iterable[object] = ()) -> None:
         self._client_middleware = client_middleware
-        self._one_thread = trio.CapacityLimiter(1)
+        self._reader = RegistryReader()
 
     async def collect(self) -> list[Any] | None:
-        """Return the metric objects of ``prometheus_client``.
-
-        Returns None if the application has not imported that library, or if collecting has failed. A failure is logged.
-        """
+        """Return the metric objects of ``prometheus_client``; None if the application has not imported that library."""
         registry = getattr(sys.modules.get("prometheus_client"), "REGISTRY", None)
         if registry is None:
             return None
+        return client_metrics(self._client_middleware) + await self._reader.collect_in_thread(registry)
+
+
+class RegistryReader:
+    """Reads each collector of a registry separately. The registry's own ``collect`` would end at the first error."""
+
+    def __init__(self) -> None:
+        self._sources: dict[Any, _Source] = {}
+        """The state of each registered collector."""
+        self._one_scrape = trio.Lock()
+
+    def collect_here(self, registry: Any, *, required: type) -> list[Any]:
+        """Return the metrics, read in the current thread. An error of a collector of the class ``required`` escapes."""
+        metrics: list[Any] = []
+        for source in self._begin_scrape(registry):
+            if isinstance(source.collector, required):
+                metrics += source.collect()
+            else:
+                source.read()
+                metrics += source.report()
+        return metrics
+
+    async def collect_in_thread(self, registry: Any) -> list[Any]:
+        """Return the metrics that another thread can read in time. A checkpoint."""
+        async with self._one_scrape:
+            sources = self._begin_scrape(registry)
+            punctual = [source for source in sources if not source.is_slow]
+            slow = [source for source in sources if source.is_slow]
+            # The slow collectors take turns at being first, so that each can show that it has recovered.
+            slow.sort(key=lambda source: source.started_at)
+            unread = await _read_in_thread(punctual, COLLECT_TIMEOUT)
+            if unread or slow:
+                await _read_in_thread(unread + slow, _SECOND_PASS_TIMEOUT)
+            return [metric for source in sources for metric in source.report()]
+
+    def _begin_scrape(self, registry: Any) -> list[_Source]:
+        """Return a source for each collector that is registered now, and mark its metrics as out of date."""
+        known = self._sources
+        self._sources = {collector: known.get(collector) or _Source(collector) for collector in _collectors(registry)}
+        for source in self._sources.values():
+            source.is_current = False
+        return list(self._sources.values())
+
+
+class _Source:
+    """One collector, and the result of its last successful read."""
+
+    def __init__(self, collector: Any) -> None:
+        self.collector = collector
+        self.is_current = False
+        """Whether a read has succeeded since the start of this scrape."""
+        self.is_slow = False
+        """Whether the last finished read took longer than a scrape waits."""
+        self.started_at = -math.inf
+        """When the latest read began."""
+        self._metrics: list[Any] = []
+        self._reading = threading.Lock()
+        self._logged_at = -math.inf
+
+    def collect(self) -> list[Any]:
+        """Call the collector, and return its metrics."""
+        return list(self.collector.collect())
+
+    def read(self) -> None:
+        """Call the collector, and keep its metrics or log its error. A collector that still hangs is not called."""
+        # The thread of an earlier scrape may still be in the collector. It only hangs if it has used up its time.
+        patience = max(self.started_at + COLLECT_TIMEOUT - time.monotonic(), 0)
+        if not self._reading.acquire(timeout=patience):
+            return
+        self.started_at = time.monotonic()
         try:
-            with trio.fail_after(COLLECT_TIMEOUT):
-                return client_metrics(self._client_middleware) + await trio.to_thread.run_sync(
-                    lambda: list(registry.collect()), abandon_on_cancel=True, limiter=self._one_thread
-                )
-        except trio.TooSlowError:
-            log.warning("the application's metrics were not collected within %g s", COLLECT_TIMEOUT)
-        except Exception:
-            log.exception("the application's metrics could not be collected")
-        return None
+            metrics = self.collect()
+            for metric in metrics:
+                Family.of(metric)  # This raises if a value is not a number, which would later fail the whole scrape.
+            self._metrics = metrics
+            self.is_current = True
+        except Exception as error:  # noqa: BLE001 - the other collectors must still be read
+            self._log(logging.ERROR, "has failed", error)
+        finally:
+            self.is_slow = time.monotonic() - self.started_at > COLLECT_TIMEOUT
+            self._reading.release()
+
+    def report(self) -> list[Any]:
+        """Return the metrics for this scrape. If the collector has not delivered any, repeat its last summed values."""
+        if self.is_current:
+            return self._metrics
+        if self._reading.locked():
+            self._log(logging.WARNING, "has not returned in time")
+        return [_summed_part(metric) for metric in self._metrics if metric.type in _CUMULATIVE]
+
+    def _log(self, level: int, problem: str, error: Exception | None = None) -> None:
+        now = time.monotonic()
+        if now >= self._logged_at + _LOG_INTERVAL:
+            self._logged_at = now
+            log.log(level, "the collector %r %s, so its metrics are left out", self.collector, problem, exc_info=error)
+
+
+async def _read_in_thread(sources: list[_Source], seconds: float) -> list[_Source]:
+    """Read sources in a new thread for at most so many seconds, and return the sources that it has not reached."""
+    queue = deque(sources)
+
+    def read_all() -> None:
+        while True:
+            try:
+                source = queue.popleft()
+            except IndexError:
+                return
+            source.read()
+
+    try:
+        with trio.move_on_after(seconds):
+            # The number of threads needs no limit, because each collector can block only one thread.
+            await trio.to_thread.run_sync(read_all, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1))
+        return list(queue)
+    finally:
+        queue.clear()  # An abandoned thread ends after its current collector.
+
+
+def _collectors(registry: Any) -> list[Any]:
+    """Return collectors that together yield the metrics of a registry.
+
+    ``prometheus_client`` has no public way to list them. Without its private table, or if a subclass collects in its
+    own way, the whole registry counts as one collector.
+    """
+    library = sys.modules["prometheus_client"]
+    is_plain = getattr(registry.collect, "__func__", None) is library.CollectorRegistry.collect
+    table = getattr(registry, "_collector_to_names", None)
+    if not is_plain or table is None:
+        return [registry]
+    return [_TargetInfo(registry), *table]
+
+
+class _TargetInfo:
+    """Collects the only metric that a registry yields by itself, from the labels of ``set_target_info``."""
+
+    def __init__(self, registry: Any) -> None:
+        self._registry = registry
+
+    def collect(self) -> list[Any]:
+        labels = self._registry.get_target_info()
+        if not labels:
+            return []
+        metric = sys.modules["prometheus_client"].Metric("target", "Target metadata", "info")
+        metric.add_sample("target_info", labels, 1)
+        return [metric]
+
+
+def _is_summed(metric_type: str, labels: Mapping[str, str]) -> bool:
+    """Return whether the values of a sample in several processes can be added up."""
+    is_quantile = metric_type == "summary" and "quantile" in labels
+    return metric_type in _CUMULATIVE and not is_quantile
+
+
+def _summed_part(metric: Any) -> Any:
+    """Return a copy of a metric object with only the samples that are summed."""
+    part = copy.copy(metric)
+    part.samples = [sample for sample in metric.samples if _is_summed(metric.type, sample.labels)]
+    return part
 
 
 def client_metrics(middleware: Iterable[Any]) -> list[Any]:
@@ -88,8 +245,7 @@ def merged(parts: Iterable[Part]) -> list[Family]:
                 by_name[family.name] = family, {}
             _, values = by_name[family.name]
             for name, labels, value in family.samples:
-                is_quantile = family.type == "summary" and "quantile" in labels
-                if family.type in _CUMULATIVE and not is_quantile:
+                if _is_summed(family.type, labels):
                     key = name, tuple(sorted(labels.items()))
                     values[key] = values.get(key, 0.0) + value
                 elif process_labels is not None:
