@@ -81,6 +81,8 @@ class ClientHost:
     """The node's own middleware for all of its clients. It runs outside of each client's middleware."""
     demand: UnseenDemand = attrs.field(factory=UnseenDemand, kw_only=True)
     """Counts the calls that wait in the clients and have not been reported to any worker."""
+    unreachable_for: Callable[[], float] = attrs.field(default=lambda: 0.0, kw_only=True)
+    """Returns the seconds for which no node has been reachable; always 0 for a member of the cluster."""
 
 
 class ClientOwner(Protocol):
@@ -366,9 +368,10 @@ class ClusterClient:
             concurrency: how many workers are called concurrently.
 
         Returns:
-            For each node, its result or the :class:`RpcNetError` that its call raised; empty if no worker matches. A
-            node that did not answer in time has :class:`DeadlineExceeded`. Nodes with an incompatible version of the
-            method are left out, unless all are incompatible.
+            A dictionary with the :class:`NodeInfo` of each node as the key, and as the value its result or the
+            :class:`RpcNetError` that its call raised; empty if no worker matches. A node that did not answer in time
+            has :class:`DeadlineExceeded`. Nodes with an incompatible version of the method are left out, unless all are
+            incompatible.
 
         Raises:
             ConfigError: an argument is wrong, or the method has a stream.

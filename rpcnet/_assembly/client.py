@@ -266,6 +266,7 @@ class ClientAssembly:
         self.ports = follower  # A follower is also a `ClientPorts`: it runs the endpoints.
         self._hub.thread = follower.endpoint.pump.thread  # The thread of this Trio run.
         self.wait_following = follower.enter
+        self._unreachable_for = follower.unreachable_for
         return follower
 
     def _client_host(self) -> ClientHost:
@@ -280,6 +281,7 @@ class ClientAssembly:
             own_services=lambda: self._services,
             hooks=self._hooks,
             demand=self._demand,
+            unreachable_for=self._unreachable_for,
         )
 
     async def _open_seeds(

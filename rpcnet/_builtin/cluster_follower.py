@@ -127,6 +127,10 @@ class ClusterFollower(ClientPorts):
     _is_closing: bool = False
     _followed_since: float = 0.0
     """When the followed node last sent its complete state."""
+    _followed_until: float = 0.0
+    """When the last round that followed a node ended."""
+    _unreachable_since: float | None = None
+    """The value of ``_followed_until`` once a later round has tried every route in vain; otherwise None."""
     _has_lost_node: trio.Event = attrs.field(factory=trio.Event)
     """Set when the followed node reports that it suspects a member, or that a member has failed."""
     _larger_side: Sequence[Route] = ()
@@ -167,6 +171,15 @@ class ClusterFollower(ClientPorts):
         """Close the ports and end all subscriptions."""
         super().close()
         self.hub.close()
+
+    def unreachable_for(self) -> float:
+        """Return the seconds since the client has lost the whole cluster, or 0. Any thread may call this.
+
+        The registry is out of date meanwhile. The result stays 0 until every route has failed, because a round can
+        spend a long time on dead members while calls to the other members succeed.
+        """
+        since = self._unreachable_since
+        return 0.0 if since is None else self.endpoint.pump.clock.current_time() - since
 
     # --- querying the sources of the seeds
     #
@@ -256,8 +269,13 @@ class ClusterFollower(ClientPorts):
                     return  # The client gives up: `enter` raises `JoinError`.
                 self._settle_on_one_port(self.keeps_trying)
 
-            # Start the next round immediately if this round has followed a node for a while. Otherwise back off.
             now = trio.current_time()
+            if has_followed:
+                self._followed_until = now
+            elif self._has_begun:
+                self._unreachable_since = self._followed_until
+
+            # Start the next round immediately if this round has followed a node for a while. Otherwise back off.
             if has_followed and now - self._followed_since >= _MIN_FOLLOWED:
                 self._rounds.succeeded(_ROUNDS)
             else:
@@ -393,6 +411,7 @@ class ClusterFollower(ClientPorts):
     def _note_following(self, route: Route) -> None:
         """Record that a node has sent its complete state. The first such node decides which port the client keeps."""
         self._followed_since = trio.current_time()
+        self._unreachable_since = None
         if not self._has_begun:
             self._has_begun = True
             self.keep_only(route.endpoint)

@@ -167,9 +167,17 @@ class Gateway:
         return self._guard.around(app)
 
     def workers(self) -> dict[str, int]:
-        """Return how many nodes offer each exposed service, for a check of readiness; 0 outside of :meth:`serving`."""
-        workers = () if self._backend.catalog is None else self._backend.catalog.workers()
-        counts = Counter(worker.service for worker in workers)
+        """Return how many nodes offer each exposed service, for a check of readiness.
+
+        The counts are 0 outside of :meth:`serving`. Without ``wait_for_worker``, they are also 0 once no node has been
+        reachable for 10 seconds.
+        """
+        counts: Counter[str] = Counter()
+        if (catalog := self._backend.catalog) is not None:
+            # A gateway whose requests wait must keep getting requests, because they make an autoscaler start a node.
+            may_wait = self._backend.waiting.seconds > 0
+            if may_wait or not catalog.has_lost_cluster():
+                counts.update(worker.service for worker in catalog.workers())
         return {service: counts[service] for service in sorted(self._exposure.services)}
 
     def statistics(self) -> GatewayStatistics:

@@ -52,6 +52,8 @@ _RENEW_INTERVAL = 5.0
 """The least seconds between two renewals."""
 _RENEW_WAIT = 1.0
 """Seconds for which a renewal may delay requests."""
+_LOST_AFTER = 10.0
+"""Seconds without any reachable node after which the cluster counts as lost. A quick restart takes less time."""
 
 
 class Exposure:
@@ -252,6 +254,11 @@ class Catalog:
         """Return the counters of the gateway's client."""
         client: rpcnet.ClusterClient = passed(self._cluster)
         return client.statistics()
+
+    def has_lost_cluster(self) -> bool:
+        """Return whether no node has been reachable for a while, so that nobody can report that a worker has gone."""
+        client: rpcnet.ClusterClient = passed(self._cluster)
+        return client._host.unreachable_for() >= _LOST_AFTER  # noqa: SLF001 - a part of the same package
 
     def workers(self) -> set[_Worker]:
         """Return each exposed service of each node that can receive calls."""
