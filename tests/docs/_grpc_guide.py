@@ -6,6 +6,8 @@ import contextlib
 import dataclasses
 import functools
 import re
+import subprocess
+import sys
 from collections.abc import AsyncIterator, Iterator
 
 import _proto_plus as plus
@@ -18,7 +20,8 @@ from google.protobuf import descriptor_pb2, descriptor_pool
 
 import rpcnet
 import rpcnet.ext.asyncio
-from _protobuf import store
+from _ports import free_address
+from _protobuf import run_protoc, store
 from _stepping import PATIENCE, run_program
 from rpcnet.ext.gateway import Gateway
 
@@ -77,10 +80,12 @@ def descriptor(message):
 class Echo:
     def __init__(self):
         self.time_remaining = None
+        self.metadata = None
         self.events = asyncio.Queue()
 
     async def _answer(self, request):
         self.time_remaining = rpcnet.current_call().time_remaining()
+        self.metadata = dict(rpcnet.current_call().metadata)
         if request.id == FAIL:
             raise rpcnet.NotFound("no such thing")
         if request.id == CRASH:
@@ -122,12 +127,13 @@ class Echo:
 
 
 @contextlib.asynccontextmanager
-async def bridged(service, contract=Echo, message=Query, node_name=None):
-    """Yield gRPC's callable for each method, by name. The bridge passes on objects of the class `message`."""
-    described = descriptor(message)
+async def bridged(service, node_name=None, **options):
+    """Yield gRPC's callable for each method, by name. The options are those of `add_bridge`."""
+    described = descriptor(Query)
     async with rpcnet.ext.asyncio.Node(services=[service], config=rpcnet.NodeConfig(rpc=limits())) as node:
         server = grpc.aio.server()
-        defined("add_bridge")(server, described, node.stub(contract, node=node_name or node.name))
+        make_stub = functools.partial(node.stub, type(service), node=node_name or node.name)
+        defined("add_bridge")(server, described, make_stub, **options)
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
         try:
@@ -240,6 +246,54 @@ async def test_calls_go_on_beside_more_open_streams_than_the_default_limit():
         assert [await echo.events.get() for _ in calls] == ["stopped"] * count
 
 
+@in_asyncio
+async def test_only_the_listed_headers_are_forwarded_and_binary_values_as_base64():
+    echo = Echo()
+    sent = [("authorization", "Bearer a"), ("trace-bin", b"\xff\x00"), ("other-bin", b"\xff"), ("role", "admin")]
+    async with bridged(echo, headers=["authorization", "trace-bin"]) as methods:
+        for name in SHAPES:
+            await ids_from(start(methods, name, 7, metadata=sent))
+            assert echo.metadata == {"authorization": "Bearer a", "trace-bin": "/wA="}
+            await ids_from(start(methods, name, 7))
+            assert echo.metadata == {}
+
+
+@in_asyncio
+async def test_a_method_that_the_class_omits_is_unimplemented():
+    @rpcnet.service
+    class Partial:
+        @rpcnet.rpc
+        def One(self, request: Query) -> Query:  # noqa: N802 - as in a .proto file
+            return request
+
+        def Download(self, request):  # noqa: N802
+            """A method without the decorator counts as omitted."""
+
+    async with bridged(Partial()) as methods:
+        assert await ids_from(start(methods, "One", 7)) == [7]
+        for name in ("Download", "Upload", "Both"):
+            with pytest.raises(grpc.RpcError) as failure:
+                await ids_from(methods[name]([] if SHAPES[name].startswith("stream") else Query()))
+            assert failure.value.code() is grpc.StatusCode.UNIMPLEMENTED
+
+
+@in_asyncio
+async def test_the_limit_of_the_node_also_refuses_a_response():
+    @rpcnet.service
+    class Files:
+        @rpcnet.rpc
+        def read(self, size: int) -> bytes:
+            return bytes(size)
+
+    async with (
+        rpcnet.ext.asyncio.Server(services=[Files()], bind="127.0.0.1:0", config=limits()) as server,
+        rpcnet.ext.asyncio.connect(server.address) as connection,
+    ):
+        assert len(await connection.stub(Files).read(4_000_000)) == 4_000_000
+        with pytest.raises(rpcnet.ResourceExhausted):
+            await connection.stub(Files).read(4_200_000)
+
+
 def echo_of(message):
     """Return a service like `Echo` for another class of messages, with plain functions."""
 
@@ -276,8 +330,8 @@ async def stub_and_gateway(service):
         yield node.stub(service), http
 
 
-async def check_bridge(service, message):
-    async with bridged(service(), echo_of(message), message) as methods:
+async def check_bridge(service, parse, serialize):
+    async with bridged(service(), codec=lambda _: (parse, serialize)) as methods:
         for name in SHAPES:
             assert await ids_from(start(methods, name, 7)) == [7]
 
@@ -292,7 +346,7 @@ async def test_the_recipe_for_proto_plus():
         assert (await stub.Upload([plus.Query(page=plus.Page(size=3))])).page.size == 3
         assert (await http.post("One", json={"request": {"older_than": 5}})).json() == {"olderThan": 5}
         assert (await http.post("One", json={"request": {"colour": 5}})).status_code == 400
-    await check_bridge(service, plus.Query.pb())
+    await check_bridge(service, plus.Query.deserialize, plus.Query.serialize)
 
 
 @in_asyncio
@@ -316,4 +370,88 @@ async def test_the_recipe_for_betterproto():
         assert (await stub.Upload([Delete(page=Page(size=3))])).page.size == 3
         assert (await http.post("One", json={"request": "CAc="})).json() == "CAc="
         assert (await http.post("One", json={"request": "/w=="})).status_code == 400
-    await check_bridge(service, Query)
+    await check_bridge(service, Delete.FromString, bytes)
+
+
+SHOP_PROTO = """
+syntax = "proto3";
+package shop;
+import "google/protobuf/empty.proto";
+
+service Checkout {
+  rpc Quote(Item) returns (Item);
+  rpc Watch(google.protobuf.Empty) returns (stream Item);
+}
+message Item { string sku = 1; }
+"""
+SHOP_TYPES = """
+import proto
+
+__protobuf__ = proto.module(package="shop", manifest={"Item"})
+
+class Item(proto.Message):
+    sku = proto.Field(proto.STRING, number=1)
+"""
+CHECKOUT = """
+import asyncio
+from collections.abc import AsyncIterator
+from google.protobuf.empty_pb2 import Empty
+
+@rpcnet.service(asyncio=True)
+class Checkout:
+    @rpcnet.rpc
+    async def Quote(self, request: Item) -> Item:
+        return Item(sku=request.sku + rpcnet.current_call().metadata["authorization"])
+
+    @rpcnet.rpc
+    async def Watch(self, request: Empty) -> AsyncIterator[Item]:
+        yield Item(sku="open")
+        while not rpcnet.current_call().draining.is_set():
+            await asyncio.sleep(0.01)
+        yield Item(sku="closed")
+"""
+
+
+def write_shop(directory, library, address):
+    """Write the page's server and its modules, for the message classes of "protoc" or of "proto-plus"."""
+    (directory / "shop.proto").write_text(SHOP_PROTO)
+    run_protoc(directory, directory, "--include_imports", f"--descriptor_set_out={directory / 'shop.binpb'}")
+    program = block_with("# serve_checkout.py").replace("127.0.0.1:7946", "127.0.0.1:0")
+    program = program.replace("127.0.0.1:50052", address)
+    imports = "import rpcnet\nfrom shop_pb2 import Item\n"
+    if library == "proto-plus":
+        (directory / "shop_types.py").write_text(SHOP_TYPES)
+        (directory / "recipe.py").write_text(block_with("def proto_plus_codec("))
+        imports = block_with("def register_proto_plus(") + "from shop_types import Item\nregister_proto_plus(Item)\n"
+        program = program.replace("import shop_pb2", "import recipe")
+        program = program.replace('shop_pb2.DESCRIPTOR.services_by_name["Checkout"]', "recipe.service")
+        program = program.replace("headers=", "codec=recipe.proto_plus_codec, headers=")
+    (directory / "checkout.py").write_text(imports + CHECKOUT)
+    (directory / "grpc_bridge.py").write_text(block_with("# grpc_bridge.py"))
+    (directory / "serve_checkout.py").write_text(program)
+
+
+def item(sku):
+    """Return a serialized `Item`."""
+    return bytes([0x0A, len(sku)]) + sku.encode()
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs signals")
+@pytest.mark.parametrize("library", ["protoc", "proto-plus"])
+def test_the_program_forwards_authorization_and_its_stop_ends_an_endless_stream(library, tmp_path):
+    address = free_address()
+    write_shop(tmp_path, library, address)
+    command = [sys.executable, "serve_checkout.py"]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            assert server.stdout.readline() == "the checkout is ready\n"
+            with grpc.insecure_channel(address) as channel:
+                quote = channel.unary_unary("/shop.Checkout/Quote")
+                assert quote(item("tea"), metadata=[("authorization", "!")], timeout=PATIENCE) == item("tea!")
+                stream = channel.unary_stream("/shop.Checkout/Watch")(b"", timeout=PATIENCE)
+                assert next(stream) == item("open")
+                server.terminate()
+                assert list(stream) == [item("closed")]  # At the end of the grace period, it would fail instead.
+            assert server.wait(PATIENCE) == 0
+        finally:
+            server.kill()

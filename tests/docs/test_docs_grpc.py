@@ -7,6 +7,9 @@ from pathlib import Path
 
 import pytest
 
+import rpcnet
+from rpcnet.testing import run
+
 
 @pytest.mark.slow
 @pytest.mark.skipif(not (find_spec("proto") and find_spec("betterproto")), reason="needs the extra 'interop'")
@@ -16,3 +19,33 @@ def test_the_bridge_and_the_recipes_work():
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(tests)]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+@rpcnet.service
+class Checkout:
+    @rpcnet.rpc
+    async def pay(self) -> str:
+        return "paid"
+
+    @rpcnet.rpc(idempotent=True)
+    async def quote(self) -> str:
+        return "quoted"
+
+
+@pytest.mark.medium
+def test_the_first_call_on_an_idle_connection_to_a_killed_and_restarted_server_fails_unless_it_is_idempotent():
+    async def scenario(cluster):
+        [node] = await cluster.start(1, services=lambda _name: [Checkout()])
+        async with rpcnet.connect(node.address, security=cluster.security) as connection:
+            checkout = connection.stub(Checkout)
+            await cluster.kill(node)
+            await cluster.bounce(node)
+            with pytest.raises(rpcnet.Unavailable):
+                await checkout.pay()
+            assert await checkout.pay() == "paid"
+
+            await cluster.kill(node)
+            await cluster.bounce(node)
+            assert await checkout.quote() == "quoted"
+
+    run(scenario)
