@@ -17,8 +17,9 @@ def test_no_default_changes_a_result_on_a_healthy_cluster(number):
 @pytest.mark.parametrize("number", [0, 5, 252, 341])
 def test_broken_nodes_cost_a_farm_no_job_and_little_time(number, request):
     if number == 252 and os.environ.get("RPCNET_ENGINE") == "native":
-        # The scheduling of 0.10.0 does the same with this timing. With the other engine, or other seeds, it does not.
-        reason = "after a series of corrupt inputs, with half of the nodes broken, one caller's other jobs all fail"
+        # Half of the nodes are broken, and a series of corrupt inputs makes the others look broken too. Retries then
+        # keep going to a broken node, so all remaining jobs of one caller fail. The other engine has another timing.
+        reason = "when all nodes look broken, RetryChoice._rank prefers the node with the latest success"
         request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError))
     farm = farms.play(number)
     assert (farm.violations, farm.lost) == ([], 0)
