@@ -119,6 +119,8 @@ class _Lookup:
     """The answer; empty until there is one."""
     error: OSError = attrs.field(factory=lambda: OSError("the DNS lookup was cancelled"))
     """Why the last query has failed."""
+    has_failed: bool = False
+    """Whether any query has failed."""
 
     def end_pause(self) -> None:
         """Let the next query begin now, if the lookup is pausing."""
@@ -159,7 +161,8 @@ class Lookups:
         """Look a name up; return its last known addresses if DNS is slow or down for longer than ``patience``.
 
         The seconds of ``patience`` count from the start of the lookup, which all its callers share. They end early if
-        the caller's deadline is near. But the first result of a lookup always gets ``_LATE_AFTER`` seconds.
+        the caller's deadline is near, or if a query has failed and the caller has spent half of its time. But the first
+        result of a lookup always gets ``_LATE_AFTER`` seconds.
 
         Raises:
             OSError: the name is unknown, or the resolver does not answer and no address is known.
@@ -259,6 +262,7 @@ class Lookups:
                     self.remember(host, await self._query(host))
                 except OSError as error:
                     lookup.error = error
+                    lookup.has_failed = True
                 else:
                     lookup.ips = self._known[host].ips  # A subclass may have filtered the addresses.
                     return
@@ -289,12 +293,17 @@ class Lookups:
 async def _wait_patiently(lookup: _Lookup, patience: float) -> None:
     """Wait until a lookup is over, or until it is time for the last known addresses."""
     begun_at = lookup.begun_at
-    give_up_at = min(begun_at + patience, trio.current_effective_deadline() - _HANDSHAKE_SECONDS)
+    deadline = trio.current_effective_deadline()
+    give_up_at = min(begun_at + patience, deadline - _HANDSHAKE_SECONDS)
+    # A slow lookup will probably have an answer, but a failing one may not. The call then needs time for its handler.
+    halfway_at = (trio.current_time() + deadline) / 2
+    if lookup.has_failed:
+        give_up_at = min(give_up_at, halfway_at)
     with trio.move_on_at(max(give_up_at, lookup.asked_at + _LATE_AFTER)):
         await lookup.has_result.wait()
     if not lookup.is_over.is_set():
         # Queries that keep failing mean an outage, which even a caller with a long timeout should not sit out.
-        with trio.move_on_at(min(give_up_at, begun_at + _DEAD_SERVER_SECONDS)):
+        with trio.move_on_at(min(give_up_at, halfway_at, begun_at + _DEAD_SERVER_SECONDS)):
             await lookup.is_over.wait()
 
 

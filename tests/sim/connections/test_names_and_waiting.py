@@ -367,6 +367,32 @@ def test_the_last_address_is_used_in_time_for_the_call(
     play(scenario)
 
 
+@pytest.mark.parametrize(("delay", "interval"), [(0.0, 0.05), (0.0, 0.7), (1.5, 0.7)])
+def test_calls_keep_half_of_their_time_while_lookups_fail(dns: Dns, delay: float, interval: float) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        async def call(key: str) -> None:
+            assert await connection.stub(Work, timeout=5).once(key, 2.2) == "former"
+
+        async with idle_connection(cluster, nursery) as connection, trio.open_nursery() as calls:
+            dns.delay = delay
+            dns.is_down = True
+            for key in "abcdef":
+                calls.start_soon(call, key)
+                await trio.sleep(interval)
+
+    play(scenario)
+
+
+def test_a_call_waits_for_a_slow_lookup_for_more_than_half_of_its_time(dns: Dns) -> None:
+    async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+        async with idle_connection(cluster, nursery) as connection:
+            cluster.set_name("shop.test", [OTHER_IP])
+            dns.delay = DEAD_FIRST_SERVER
+            assert await connection.stub(Work, timeout=7).once("key", 0.0) == "current"
+
+    play(scenario)
+
+
 def test_a_handshake_with_the_last_address_gets_all_of_a_short_connect_timeout(dns: Dns) -> None:
     async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
         await serve(nursery, cluster, bind=ADDRESS)
