@@ -60,6 +60,7 @@ from .files import read_head, replace_file
 from .local_addresses import LocalAddresses
 from .routes import max_payload_bytes, route_problem, scope_problem, source_towards
 from .segments import runs_of, send_run
+from .system_resolver import addresses_of_host
 
 T = TypeVar("T")
 _BUFFER_BYTES = 4 << 20
@@ -471,11 +472,7 @@ class RealEnvironment:
         if is_literal(host):
             await trio.lowlevel.checkpoint()
             return [host]
-        try:
-            entries = await trio.socket.getaddrinfo(host, None, type=socket.SOCK_DGRAM)
-        except UnicodeError as error:  # from the IDNA codec: a label is empty, too long or cannot be encoded
-            raise socket.gaierror(socket.EAI_NONAME, "is not a host name") from error
-        return list(dict.fromkeys(from_socket(socket_address)[0] for *_, socket_address in entries))
+        return await addresses_of_host(host)
 
     async def lookup(self, name: str) -> list[str]:
         """Return all addresses in the A and AAAA records of a name, possibly none. A checkpoint.
