@@ -11,16 +11,14 @@ changed arguments, while every other change in the file needs a restart, and cau
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 
 import rpcnet
 from rpcnet._services.application import Arguments, ArgumentText
 from rpcnet._util.hidden import Hidden
 
-from ._options import pairs
+from ._options import pairs, through_link
 from ._settings import arguments_in, keys_in
 
 log = logging.getLogger("rpcnet.cli")
@@ -34,7 +32,7 @@ class ArgumentSource:
     """
 
     def __init__(self, file: Path | None, words: Sequence[str] | None) -> None:
-        self._file = None if file is None else _through_link(file)
+        self._file = None if file is None else through_link(file)
         self._words = words
         self._keys = keys_in(self._file)
         """The other settings in the file, as they were at the start."""
@@ -72,18 +70,3 @@ class ArgumentSource:
                 log.warning("%s: the change of %s has no effect until a restart", self._file, ", ".join(changed))
         for pool in pools:
             pool.reload()
-
-
-def _through_link(file: Path) -> Path:
-    """Return the path of a file through the name by which the shell has entered the working directory.
-
-    Deployments often run in a symbolic link such as ``/srv/current``, and point that link at each new release. The real
-    working directory stays in the old release, but ``$PWD`` still names the link. So through ``$PWD``, a reload reads
-    the file of the new release, from which the new worker processes also import their code.
-    """
-    with suppress(KeyError, OSError):
-        if file.is_file():
-            linked = Path(os.environ["PWD"], file)
-            if linked.samefile(file):
-                return linked
-    return file

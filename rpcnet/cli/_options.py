@@ -16,6 +16,7 @@ import os
 import re
 import socket
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, Concatenate, ParamSpec, TypeVar
 
@@ -170,6 +171,21 @@ def pairs(option: str, texts: Iterable[str] | None) -> dict[str, str]:
     return values
 
 
+def through_link(file: Path) -> Path:
+    """Return the path of a file through the name by which the shell has entered the working directory.
+
+    Deployments often run in a symbolic link such as ``/srv/current``, and point that link at each new release. The real
+    working directory stays in the old release, which may be deleted, but ``$PWD`` still names the link. So through
+    ``$PWD``, a file that is read again comes from the new release, like the code of new worker processes.
+    """
+    with suppress(KeyError, OSError):
+        if file.is_file():
+            linked = Path(os.environ["PWD"], file)
+            if linked.samefile(file):
+                return linked
+    return file
+
+
 def security_of(
     cluster: str | None, ca: Path | None, cert: Path | None, key: Path | None, gossip_keys: Path | None = None
 ) -> rpcnet.Security | None:
@@ -180,7 +196,12 @@ def security_of(
         SecurityError: a file is unusable; the message names it.
     """
     if ca is not None and cert is not None and key is not None:
-        security = rpcnet.Security.files(ca=ca, cert=cert, key=key, gossip_keys=gossip_keys)
+        security = rpcnet.Security.files(
+            ca=through_link(ca),
+            cert=through_link(cert),
+            key=through_link(key),
+            gossip_keys=None if gossip_keys is None else through_link(gossip_keys),
+        )
         if cluster not in (None, security.cluster):
             raise rpcnet.ConfigError(f"--cluster {cluster!r}: {cert} belongs to cluster {security.cluster!r}")
         return security

@@ -17,6 +17,7 @@ import trio
 from _pools import PATIENCE, command, config, connected, needs_workers, sign, until
 
 import rpcnet
+from _pki import DAY, GOSSIP_KEY, Files, root
 
 pytestmark = [needs_workers, pytest.mark.slow]
 RUN = ("-m", "rpcnet", "run")
@@ -104,6 +105,33 @@ async def test_a_reload_passes_the_arguments_in_the_settings_of_the_new_release(
             await trio.sleep(0.05)
         assert release[0] == "second!"
         assert "the change of name has no effect until a restart" in output()
+
+
+async def test_certificates_follow_the_link_to_a_new_release(signs):
+    authority = root()
+    leaves = {"first": authority.leaf("web-*", expires=40 * DAY), "second": authority.leaf("web-*", expires=90 * DAY)}
+    for name, leaf in leaves.items():
+        files = Files(write_release(signs, name)).write(ca=authority.pem, leaf=leaf, keys=GOSSIP_KEY)
+    options = [f"--ca={files.ca.name}", f"--cert={files.cert.name}", f"--key={files.key.name}"]
+    words = (*RUN, "shop:Shop", *options, f"--gossip-keys={files.gossip.name}", "--metrics=127.0.0.1:0")
+    current = signs / "current"
+    current.symlink_to("first")
+    async with command(*words, directory=current, environment={"PWD": str(current)}) as (_, output):
+        await until(lambda: "metrics at" in output())
+        address, metrics = re.search(r"ready: \S+ at ([\d.:]+).*metrics at (\S+)", output()).groups()
+        (signs / "next").symlink_to("second")
+        (signs / "next").rename(current)
+        shutil.rmtree(signs / "first")
+        expiry = None
+        while expiry != leaves["second"].certificate.not_valid_after_utc.timestamp():
+            # A node checks its files when it accepts a connection.
+            async with (
+                rpcnet.connect(address, security=files.security(), config=config().rpc),
+                httpx.AsyncClient(trust_env=False, timeout=PATIENCE) as http,
+            ):
+                page = (await http.get(metrics)).text
+            expiry = float(re.search(r"\nrpcnet_certificate_expiry_timestamp_seconds (.*)", page)[1])
+        assert "previous content" not in output()
 
 
 @pytest.mark.parametrize("has_workers", [True, False])
