@@ -173,6 +173,9 @@ class ServerAssembly:
     read_clock: Callable[[], float]
     """Returns the Trio time of this server, in any task or thread."""
 
+    lifetimes: ServiceLifetimes | None = None
+    """Enters and leaves the service objects; None until :meth:`run` has prepared them."""
+
     # The table of handlers has the application's services and the built-in ones. When `health`, `_host` and the
     # built-in services are created, the endpoint, the clock and the table do not exist yet. So these parts get
     # functions that look them up later.
@@ -385,6 +388,7 @@ class ServerAssembly:
         own_node.set(self._owner)
         try:
             lifetimes = await self._prepare_services()
+            self.lifetimes = lifetimes
             async with (
                 lifetimes.entered(on_crash, exit_timeout=self._exit_timeout, meanwhile=self._answer_while_starting),
                 trio.open_nursery() as nursery,

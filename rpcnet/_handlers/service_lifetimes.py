@@ -75,6 +75,8 @@ class ServiceLifetimes:
         self._managers = self._list_managers(services, table, around)
         self._loop = table.asyncio
         self._holder: trio.lowlevel.Task | None = None
+        self._holder_scope = trio.CancelScope(shield=True)
+        """Keeps the owner's cancellation away from the services. :meth:`_begin_leaving` adds a deadline."""
 
         # The ends of the three phases.
         self._settled = trio.Event()
@@ -93,6 +95,13 @@ class ServiceLifetimes:
         """The error that the owner raises because entering has not succeeded."""
         self._on_crash: Callable[[Exception], None] | None = None
         """Set when entering has succeeded. :meth:`_report` clears it, so that it is called at most once."""
+        self._passed_error: Exception | None = None
+        """The last error with which a manager has been left."""
+
+    @property
+    def has_timed_out(self) -> bool:
+        """Whether leaving was cancelled at its time limit. A thread that a service has awaited may still be running."""
+        return self._holder_scope.cancel_called
 
     def _list_managers(
         self, services: Sequence[object], table: HandlerTable, around: Sequence[AbstractAsyncContextManager[Any]]
@@ -179,10 +188,8 @@ class ServiceLifetimes:
         self._holder = current_task()
         note_app_context()  # records the context variables that the application has set, for its handlers
         serving_run.set(current_serving_run())  # The node's blocking client finds this Trio run through the variable.
-        # The shield keeps the owner's cancellation away from the services. `_begin_leaving` adds a deadline.
-        holder_scope = trio.CancelScope(shield=True)
         try:
-            with holder_scope:
+            with self._holder_scope:
                 async with AsyncExitStack() as stack:  # The end of this block leaves the managers.
                     try:
                         if await self._enter_all(stack, exit_timeout):
@@ -195,7 +202,7 @@ class ServiceLifetimes:
                         self._start_failure = error
                         raise
                     finally:
-                        self._begin_leaving(holder_scope, exit_timeout)
+                        self._begin_leaving(exit_timeout)
         except Exception as error:  # noqa: BLE001 - reported through the callback
             # Besides the error from above, this catches the errors that appear while the managers are left. If a task
             # in a service's nursery fails, the nursery cancels the code above, and raises the error when it is left.
@@ -206,8 +213,12 @@ class ServiceLifetimes:
         finally:
             self._left.set()
         # With a timeout of 0, as after a kill, a warning is pointless.
-        if holder_scope.cancelled_caught and exit_timeout():
+        if self._holder_scope.cancelled_caught and exit_timeout():
             log.warning("leaving the service objects took longer than %.1f s, and was cancelled", exit_timeout())
+        if self._holder_scope.cancelled_caught and not self._leaving.is_set():
+            # Only an error makes the holder leave unasked, and the cancellation has replaced that error. Without a
+            # crash, the node would stay alive without its services.
+            self._report(self._passed_error or RuntimeError("a service object has failed, and was not left in time"))
 
     async def _enter_all(self, stack: AsyncExitStack, exit_timeout: Callable[[], float]) -> bool:
         """Enter the managers, and return True; or return False if the start is cancelled between two managers.
@@ -224,6 +235,7 @@ class ServiceLifetimes:
         for manager in self._managers:
             if self._leaving.is_set():
                 return False
+            stack.push(self._note_error)
             self._entering = stack.enter_context(trio.CancelScope())
             exit_guard = stack.enter_context(trio.CancelScope())
             await stack.enter_async_context(manager)
@@ -236,7 +248,12 @@ class ServiceLifetimes:
         self._entering = None
         return True
 
-    def _begin_leaving(self, holder_scope: trio.CancelScope, exit_timeout: Callable[[], float]) -> None:
+    def _note_error(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        """Run after a manager has been left, and remember the error that passes on to the next one."""
+        if isinstance(error, Exception):
+            self._passed_error = error
+
+    def _begin_leaving(self, exit_timeout: Callable[[], float]) -> None:
         """Move the holder to phase 3, from either of the earlier phases, and start the timeout for leaving."""
         self._entering = None
         self._settled.set()
@@ -244,7 +261,7 @@ class ServiceLifetimes:
             # Leaving may cancel handlers in the asyncio loop. From now on, their callers get `Unavailable` for that,
             # and can retry on another node.
             self._loop.is_ending = True
-        holder_scope.deadline = trio.current_time() + exit_timeout()
+        self._holder_scope.deadline = trio.current_time() + exit_timeout()
 
     @asynccontextmanager
     async def _reporting(self) -> AsyncGenerator[None, None]:

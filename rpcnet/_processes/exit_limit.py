@@ -13,8 +13,16 @@ from the *base time*, which is 17 seconds after that timeout. Each step must be 
 Step 1 has timeouts of its own, so it usually ends long before the base time. It is late if the event loop is blocked,
 or if asyncio waits for a function in ``to_thread``. That code may be saving a service's data, and a late exit is better
 than lost data. So the process waits for that code, and postpones the base time until a second after step 1. It does not
-wait for an asyncio task that merely survives its cancellation, nor for anything in a command that has no services,
-or whose start has failed.
+wait for an asyncio task that merely survives its cancellation.
+
+But such code may also wait forever, as in ``to_thread(queue.get)``. So the time that a late step 1 gets, the
+*overtime*, depends on whether there can be anything to save, and on whether anyone would end the wait::
+
+    the command has no services, or was never ready     none, because it has nothing to save
+    a signal or `rpcnet leave` has stopped the server   no limit, because whoever has asked can kill the process
+    an error has stopped the server                     none, because only an exit gets the process restarted
+    ... and a service has not been left in time         300 seconds, because its `__aexit__` may still be saving
+    `--reload` ends the process                         none, because the next process is waiting for the port
 
 The main thread takes these steps as in any program. If it misses a limit, a thread called the *watcher* takes over: it
 reports what is late, takes the steps 3 and 4 that remain, kills the children of ``multiprocessing``, and skips step 5.
@@ -26,8 +34,8 @@ The timeline of the countdown:
 
 * ``start`` sets the base time and starts the watcher.
 * ``_note_returned`` ends step 1, and sends the base time to the watcher. It also starts a timer of ``faulthandler``,
-  which ends the process at the limit of step 5 even if the watcher cannot get the GIL. In a command without services,
-  that timer already runs from ``start`` on.
+  which ends the process at the limit of step 5 even if the watcher cannot get the GIL. Without overtime, that timer
+  already runs from ``start`` on.
 * ``_claim_exit_handlers`` begins step 3. It pauses the countdown, and cancels the timer of ``faulthandler``.
 * ``_resume_countdown`` ends step 3. It postpones the base time by the length of the pause, and sends the new time to
   the watcher. Except on Windows, it also schedules a SIGALRM for just after the limit of step 5.
@@ -51,6 +59,7 @@ from __future__ import annotations
 import _thread
 import atexit
 import faulthandler
+import math
 import os
 import signal
 import sys
@@ -72,6 +81,8 @@ _EXIT_HANDLERS_AFTER = 2.0  # step 3
 _FLUSH_AFTER = 2.7  # step 4
 _DEADLINE_AFTER = 3.0  # step 5
 
+_OVERTIME_AFTER_ERROR = 300.0
+"""Seconds for a service that may still be saving after an error. From Python 3.12 on, asyncio has the same limit."""
 _LEAST_THREAD_SECONDS = 1.0
 """How long step 2 gets after a slow step 1, so that the idle threads of an executor can end."""
 _CHECK_INTERVAL = 1.0
@@ -123,8 +134,12 @@ class ExitLimit:
         """The base time, by ``monotonic()``; None unless the countdown has started."""
         self._code: int | None = None
         """The exit code; None until the server has stopped."""
-        self._has_services = True
-        self._was_ready = False
+        self._may_have_data = False
+        """Whether the server gets overtime once it is ready."""
+        self._overtime = 0.0
+        """Seconds by which step 1 may exceed its limit while it may be saving data."""
+        self._has_unfinished_service = False
+        """Whether leaving a service was cancelled at its time limit."""
         self._call_in_loop: Callable[..., object] | None = None
         """The ``call_soon_threadsafe`` of the command's asyncio loop, if it has one."""
         self._has_work = True
@@ -145,7 +160,7 @@ class ExitLimit:
         Args:
             has_services: whether the command serves the application's services, which may have data to save.
         """
-        self._has_services = has_services
+        self._may_have_data = has_services
         self._pid = os.getpid()
         # Exit handlers run in the reverse order of their registration. So the order at the exit is:
         # `_claim_exit_handlers`, the handlers of the application, `_resume_countdown`, and the flush.
@@ -192,11 +207,24 @@ class ExitLimit:
 
     def note_ready(self) -> None:
         """Note that the server has started, and takes calls."""
-        self._was_ready = True
+        if self._may_have_data and self._limit is None:
+            self._overtime = math.inf
+
+    def forgo_overtime(self) -> None:
+        """Let step 1 keep its limit, whatever it is waiting for. Any thread may call this."""
+        self._may_have_data = False
+        self._overtime = 0.0
+
+    def note_unfinished_service(self) -> None:
+        """Note that a service has not been left in time, so that a thread may still be saving its data."""
+        self._has_unfinished_service = True
 
     def note_stopped(self, code: int) -> None:
         """Note that the server has stopped, and with which code the process should exit."""
         self._code = code
+        has_stopped_unasked = self._limit is None
+        if code != 0 and has_stopped_unasked:
+            self._overtime = min(self._overtime, _OVERTIME_AFTER_ERROR if self._has_unfinished_service else 0.0)
         self.start(drain_timeout=0)  # This does nothing if a signal has already started the countdown.
 
     def start(self, drain_timeout: float) -> None:
@@ -213,7 +241,7 @@ class ExitLimit:
             exit_handlers = _Action(_run_late_exit_handlers)
             flush = _Action(flush_files)
             _thread.start_new_thread(self._watch, (base, notice, report, exit_handlers, flush))
-        if not self._has_services:
+        if not self._overtime:
             _start_last_timer(base)
 
     def _note_returned(self) -> None:
@@ -297,23 +325,20 @@ class ExitLimit:
 
     def _wait_for_command(self, base: float, notice: _Action) -> float | None:
         """Wait for the end of step 1, and return the new base time. Return None to give up on that step."""
+        limit = base + _COMMAND_AFTER
         with suppress(Empty):
-            return self._postponed_limits.get(timeout=_seconds_until(base + _COMMAND_AFTER))
-        if not self._may_be_saving():
+            return self._postponed_limits.get(timeout=_seconds_until(limit))
+        if not self._overtime or not self._may_be_saving():
             return None
         notice.run(until=monotonic() + _REPORT_SECONDS)
         while True:
             with suppress(Empty):
                 return self._postponed_limits.get(timeout=_CHECK_INTERVAL)
-            if not self._may_be_saving():
+            if monotonic() >= limit + self._overtime or not self._may_be_saving():
                 return None
 
     def _may_be_saving(self) -> bool:
         """Return whether a late step 1 may be saving the data of a service."""
-        if not self._has_services:
-            return False
-        if self._code and not self._was_ready:
-            return False  # The start has failed. No process manager would end the wait, or start the process again.
         is_server_stopping = self._code is None
         if is_server_stopping or not self._is_idle():
             return True

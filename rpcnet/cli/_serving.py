@@ -113,9 +113,19 @@ async def serve(
                     await serving.run()
                     serving.notify_stopped()
                 finally:
+                    if _has_unfinished_service(server):
+                        exit_limit.note_unfinished_service()
                     await output.finish()
     serving.signal_exit.raise_if_requested()
     return serving.exit_code
+
+
+def _has_unfinished_service(server: Server) -> bool:
+    """Return whether a server that has stopped had to cancel the exit of a service."""
+    if not isinstance(server, (rpcnet.Node, rpcnet.Server)):
+        return False
+    lifetimes = server._assembly.lifetimes  # noqa: SLF001 - the command is part of the package
+    return lifetimes is not None and lifetimes.has_timed_out
 
 
 def _extra_leave_seconds(server: Server) -> float:

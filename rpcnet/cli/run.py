@@ -40,6 +40,7 @@ import typer
 import rpcnet
 from rpcnet._json.app_arguments import converted_arguments
 from rpcnet._net.variables import ReadVariables
+from rpcnet._processes.exit_limit import exit_limit
 from rpcnet._services.application import (
     ApplicationConfigError,
     Arguments,
@@ -287,6 +288,9 @@ def _middleware_for(
 
 # --- the option --reload
 
+_FILE_CHANGED = 0
+"""A byte in the pipe to the child: the next SIGTERM comes from a changed file. Any other byte is a signal's number."""
+
 
 def _restart_on_changes() -> None:
     """Watch the files, and run the same command without ``--reload`` in a child process, until a signal arrives."""
@@ -296,17 +300,24 @@ def _restart_on_changes() -> None:
 
 
 def _end_with(pipe: int) -> None:
-    """In the child, raise SIGTERM when the parent's end of the pipe is closed. On Windows, also obey its signals."""
+    """In the child, obey the bytes from the parent, and raise SIGTERM when the parent's end of the pipe is closed.
+
+    After a changed file, and without a parent, no person is there to send a second signal. So the exit keeps its limit.
+    """
 
     def wait() -> None:
+        descriptor = pipe
         if sys.platform == "win32":
             descriptor = msvcrt.open_osfhandle(pipe, os.O_RDONLY)
-            with open(descriptor, "rb", buffering=0) as numbers:  # noqa: PTH123 - a descriptor
-                while number := numbers.read(1):
-                    signal.raise_signal(number[0])
+        while message := os.read(descriptor, 1):
+            if message[0] == _FILE_CHANGED:
+                exit_limit.forgo_overtime()
+            else:
+                signal.raise_signal(message[0])
+        exit_limit.forgo_overtime()
+        if sys.platform == "win32":
             signal.raise_signal(signal.SIGTERM)
         else:
-            os.read(pipe, 1)  # The parent never writes here, so this only returns when the parent's end is closed.
             os.kill(os.getpid(), signal.SIGTERM)
 
     threading.Thread(target=wait, name="rpcnet reload", daemon=True).start()
@@ -336,7 +347,8 @@ async def _run_and_reload(arguments: Sequence[str]) -> int:
 class _Supervisor:
     """Runs the command in a child process for ``--reload``, and restarts the child when files change.
 
-    * An old child drains and ends before the next child starts, so that the port is free.
+    * An old child drains and ends before the next child starts, so that the port is free. After a changed file, the
+      child does not wait beyond its exit limit for a thread or a blocked event loop.
     * If a child ends on its own, for example because of a mistake in the code, it is restarted when a file has changed.
     * Every signal is forwarded to the child. As without ``--reload``, the first signal drains the child, and the second
       ends it immediately.
@@ -377,17 +389,22 @@ class _Supervisor:
                 self._changed_files.update(path for _, path in changed)
                 if not self._end_requested.is_set():
                     self._end_requested.set()
+                    self._write(_FILE_CHANGED)
                     self._send(signal.SIGTERM)
 
     def _send(self, number: int) -> None:
         """Send a signal to the child."""
         if sys.platform == "win32":
             # Windows has no signals between processes. So write the number to the pipe, and the child raises it itself.
-            if self._pipe is not None:
-                with suppress(OSError):  # The child has ended.
-                    os.write(self._pipe, bytes([number]))
+            self._write(number)
         elif self._process is not None:
             self._process.send_signal(number)
+
+    def _write(self, byte: int) -> None:
+        """Write to the pipe of the child."""
+        if self._pipe is not None:
+            with suppress(OSError):  # The child has ended.
+                os.write(self._pipe, bytes([byte]))
 
     async def _start(self) -> trio.Process:
         """Start a child that the terminal's signals do not reach, and give it the reading end of a new pipe."""

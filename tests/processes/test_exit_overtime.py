@@ -1,0 +1,129 @@
+"""``rpcnet run`` only waits beyond its exit limit if it may be saving data, and if that wait cannot last forever."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+import trio
+from _pools import command, needs_workers, until
+from test_exit_limit import LATE, NO_TIME_AFTER_THE_DRAIN, RUN, SHOP, WAITS
+
+pytestmark = [needs_workers, pytest.mark.slow]
+
+READS_A_QUEUE = """
+async def until_exists(name):
+    while not os.path.exists(name):
+        await asyncio.sleep(0.01)
+
+def checkpoint():
+    while not os.path.exists("go on"):
+        time.sleep(0.01)
+    audit.write(", saved")
+
+@rpcnet.service(asyncio=True)
+class Mailer:
+    @rpcnet.rpc
+    async def send(self) -> None: ...
+
+    async def __aenter__(self):
+        self.tasks = await asyncio.TaskGroup().__aenter__()
+        self.reading = self.tasks.create_task(asyncio.to_thread(forever))
+        self.watching = self.tasks.create_task(self.watch())
+        return self
+
+    async def watch(self):
+        await until_exists("crash")
+        raise ConnectionError("the database is gone")
+
+    async def __aexit__(self, *error):
+        self.reading.cancel()
+        self.watching.cancel()
+        return await self.tasks.__aexit__(*error)
+
+@rpcnet.service(asyncio=True)
+class Model:
+    @rpcnet.rpc
+    async def train(self) -> None: ...
+
+    async def __aenter__(self):
+        return self
+
+    async def __aexit__(self, *error):
+        await asyncio.to_thread(checkpoint)
+
+both = [Model(), Mailer()]
+rpcnet._processes.exit_limit._OVERTIME_AFTER_ERROR = 3
+"""
+
+
+def serving(application, directory, *options, source=READS_A_QUEUE):
+    (directory / "shop.py").write_text(SHOP + NO_TIME_AFTER_THE_DRAIN + source, "utf-8")
+    return command(*RUN, f"shop:{application}", "--drain-timeout=0.2", *options, directory=directory)
+
+
+async def test_a_crashed_node_does_not_wait_for_a_thread_that_its_services_have_left_behind(tmp_path):
+    async with serving("Mailer", tmp_path) as (process, output):
+        await until(lambda: "ready:" in output())
+        (tmp_path / "crash").touch()
+        assert await process.wait() == 1
+        assert (LATE in output(), WAITS in output()) == (True, False)
+    assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"
+
+
+async def test_a_crashed_node_waits_for_a_service_that_is_still_saving_but_not_forever(tmp_path):
+    async with serving("both", tmp_path) as (process, output):
+        await until(lambda: "ready:" in output())
+        (tmp_path / "crash").touch()
+        await until(lambda: WAITS in output())
+        (tmp_path / "go on").touch()
+        assert await process.wait() == 1
+        assert LATE in output()
+        assert "ConnectionError: the database is gone" in output()
+    assert (tmp_path / "audit.txt").read_text("utf-8") == "started, saved, ended"
+
+
+NEVER_STARTS = """
+@rpcnet.service(OPTIONS)
+class Shop:
+    @rpcnet.rpc
+    async def work(self) -> None: ...
+
+    ENTER:
+        print("connecting", flush=True)
+        WAIT
+
+    def __exit__(self, *error): ...
+    async def __aexit__(self, *error): ...
+"""
+
+
+@pytest.mark.parametrize(
+    ("options", "enter", "wait"),
+    [
+        ("", "def __enter__(self)", "forever()"),
+        ("", "async def __aenter__(self)", "forever()"),
+        ("asyncio=True", "async def __aenter__(self)", "await asyncio.to_thread(forever)"),
+    ],
+    ids=["thread", "blocked loop", "to_thread"],
+)
+async def test_a_node_that_has_never_been_ready_obeys_sigterm(options, enter, wait, tmp_path):
+    source = NEVER_STARTS.replace("OPTIONS", options).replace("ENTER", enter).replace("WAIT", wait)
+    async with serving("Shop", tmp_path, source=source) as (process, output):
+        await until(lambda: "connecting" in output())
+        process.terminate()
+        assert await process.wait() == 1
+        assert (LATE in output(), WAITS in output()) == (True, False)
+
+
+async def test_a_changed_file_replaces_a_process_whose_thread_never_ends_but_ctrl_c_waits_for_it(tmp_path):
+    async with serving("Mailer", tmp_path, "--reload") as (process, output):
+        await until(lambda: "ready:" in output())
+        (tmp_path / "other.py").touch()
+        await until(lambda: output().count("ready:") == 2)
+        assert (LATE in output(), WAITS in output()) == (True, False)
+        process.send_signal(signal.SIGINT)
+        await until(lambda: WAITS in output())
+        process.send_signal(signal.SIGTERM)
+        with trio.fail_after(60):
+            await process.wait()
