@@ -9,6 +9,7 @@ The rules of this file:
 * The node that started first is chosen, so a newcomer does not replace it. Nodes that are not ready
   (``readiness.py``) are only chosen if no node is ready.
 * A *halted* node, whose side of a partition may not continue, runs no periodic method, and is never chosen.
+* A node whose link flaps leaves its methods out of its tag for a while (``periodic_rest.py``).
 * A suspected node stays chosen until it is declared failed. It may still be running the method, because it does not
   suspect itself.
 * A node that is draining before it stops lists the methods that it is still running in another tag. No node starts
@@ -21,7 +22,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from rpcnet.events import NodeInfo
 
-from .readiness import ready_first
+from .readiness import is_ready, ready_first
 
 PERIODIC_TAG = "rpcnet.periodic"
 """The tag whose value is the full names of a node's periodic methods, with commas between them."""
@@ -50,3 +51,10 @@ def chosen_node(serving: Iterable[NodeInfo], method: str) -> NodeInfo | None:
     service, _, _ = method.partition(".")
     # A boot id is the time at which the node started.
     return min(ready_first(able, service), key=lambda node: (node.boot_id, node.name), default=None)
+
+
+def has_substitute(serving: Iterable[NodeInfo], method: str, own_id: str) -> bool:
+    """Return whether a ready node would be chosen for a method if the node ``own_id`` does not offer it."""
+    chosen = chosen_node([node for node in serving if node.id != own_id], method)
+    service, _, _ = method.partition(".")
+    return chosen is not None and is_ready(chosen, service)

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import attrs
 
-from rpcnet._core.registry.periodic_choice import PERIODIC_TAG, RUNNING_TAG, chosen_node, is_finishing, with_periodic
+from rpcnet._core.registry.periodic_choice import (
+    PERIODIC_TAG,
+    RUNNING_TAG,
+    chosen_node,
+    has_substitute,
+    is_finishing,
+    with_periodic,
+)
 from rpcnet._core.registry.readiness import with_readiness
 from rpcnet.events import NodeInfo, NodeState
 
@@ -50,3 +57,11 @@ def test_a_draining_node_holds_back_the_methods_that_it_runs_until_it_is_gone():
     assert is_finishing([node("b", 2), suspected], "Chat.tidy")
     assert not is_finishing([suspected], "Chat.back_up")
     assert not is_finishing([node("b", 2), gone], "Chat.tidy")
+
+
+def test_only_another_node_that_is_writable_and_ready_is_a_substitute():
+    own = node("a", 1)
+    useless = [own, node("b", 2, not_ready=["Chat"]), attrs.evolve(node("c", 2), is_halted=True), node("d", 2, ())]
+    assert not has_substitute([own], "Chat.tidy", "a")
+    assert not has_substitute(useless, "Chat.tidy", "a")
+    assert has_substitute([*useless, node("e", 3)], "Chat.tidy", "a")
