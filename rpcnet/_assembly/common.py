@@ -96,12 +96,10 @@ async def advertised(bound: str, environment: Environment) -> str:
     except OSError as error:
         problem = f"bind = {bound!r} means all addresses of this machine, whose host name does not resolve ({error})"
     is_ipv6 = ":" in host
-    # Only an address of the port's own family will do. `outward` is the source address of the default route.
-    same_family = [ip for ip in resolved if (":" in ip) == is_ipv6]
-    outward = environment.outward_address(is_ipv6=is_ipv6)
-    reachable = [ip for ip in (*same_family, outward) if ip is not None and not is_loopback(ip)]
-    if reachable:
+    outward = environment.outward_address(is_ipv6=is_ipv6)  # This is the source address of the default route.
+    if reachable := reachable_addresses([*resolved, outward], is_ipv6=is_ipv6):
         return format_address((reachable[0], port))
+    same_family = [ip for ip in resolved if (":" in ip) == is_ipv6]
     if same_family:  # There are only loopback addresses.
         log.warning(
             "advertising %s, which other machines cannot reach: the host name has no other address, and there is no "
@@ -112,6 +110,11 @@ async def advertised(bound: str, environment: Environment) -> str:
     if not problem:
         problem = f"bind = {bound!r} means all addresses of one family, and the host name resolves to {resolved[0]}"
     raise ConfigError(f"{problem}: set advertise= to the address that others should use")
+
+
+def reachable_addresses(ips: Iterable[str | None], *, is_ipv6: bool) -> list[str]:
+    """Return those of a machine's IP addresses at which other machines could reach a port of one family."""
+    return [ip for ip in ips if ip is not None and (":" in ip) == is_ipv6 and not is_loopback(ip)]
 
 
 def hello_of(

@@ -69,13 +69,13 @@ from rpcnet._core.membership.gossip import GossipQueue
 from rpcnet._core.membership.members import FIRST_VITALS, MemberRecord, check_metadata, node_id_of
 from rpcnet._core.partition.departure import CHECK_INTERVAL, Departure
 from rpcnet._core.partition.partition import PartitionSnapshot
-from rpcnet._core.registry.periodic_choice import RUNNING_TAG, chosen_node, is_finishing, with_periodic
+from rpcnet._core.registry.periodic_choice import RUNNING_TAG, chosen_node, has_substitute, is_finishing, with_periodic
+from rpcnet._core.registry.periodic_rest import PeriodicRest
 from rpcnet._core.registry.readiness import is_ready, with_readiness
 from rpcnet._core.registry.snapshots import RegistrySnapshot
 from rpcnet._core.signals import Leave, UpdateRecord
 from rpcnet._middleware.middleware import Middleware, check_middleware
 from rpcnet._net.addresses import format_address, is_wildcard, parse_address
-from rpcnet._net.environment import current_environment
 from rpcnet._net.ports import Environment
 from rpcnet._net.security.identity import Security, default_name, export_security
 from rpcnet._net.seeds.seeds import SeedBook, SeedSource
@@ -96,7 +96,7 @@ from rpcnet._util.randomness import child
 from rpcnet.client import ClientHost, ClientOwner, ClusterClient
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, JoinError
-from rpcnet.events import NodeInfo, NodeState, WritableChanged
+from rpcnet.events import NodeEvent, NodeInfo, NodeState, WritableChanged
 from rpcnet.quorum import LeaseQuorum
 from rpcnet.selectors import Selector
 from rpcnet.service import MethodDefinition
@@ -105,6 +105,7 @@ from rpcnet.views import ClusterMembership, NodeRegistry
 
 from .common import check_seeds, hello_of
 from .failing import FailureAnnouncer
+from .guessed_address import GuessedAddress, SignsOfReach
 from .server import ServerAssembly, ServerSettings
 
 if TYPE_CHECKING:
@@ -130,6 +131,10 @@ class NodeAssembly(ServerAssembly):
     """The sources of seeds: the configured seeds, and the nodes that this node knew before its restart."""
     _file: SnapshotFile | None = None
     """The file of ``Node(snapshot=...)``, which keeps the known nodes and the boot id across restarts."""
+    _guessed_address: GuessedAddress | None = None
+    """The address that the node has chosen for itself; None if it was given one, and in a simulation."""
+    _rest: PeriodicRest | None = None
+    """Knows which periodic methods the node leaves to others; None before the start, and without such methods."""
     _has_tasks = False
     """Whether the supervised tasks are being started or have started, so that membership can take commands."""
     _expects_peers_until = -math.inf
@@ -242,6 +247,10 @@ class NodeAssembly(ServerAssembly):
             self._file = SnapshotFile(self._snapshot, environment, security.cluster, self.name)
         previous_run = None if self._file is None else await self._file.load()
         await self._open(environment, security, find_node=self._find_node)
+        # If the port is bound to all addresses, the node has chosen one of them to advertise, and may be wrong.
+        is_address_guessed = self._advertise is None and self.address != self.endpoint.address
+        if is_address_guessed and isinstance(environment, RealEnvironment):
+            self._guessed_address = GuessedAddress(parse_address(self.address)[0], environment)
         self.local = MemberRecord(
             id=node_id_of(security.cluster, self.name),
             name=self.name,
@@ -337,7 +346,13 @@ class NodeAssembly(ServerAssembly):
 
     def _check_metadata(self, name: str, tags: Mapping[str, str]) -> None:
         """Raise ``ConfigError`` if a record with this name and these tags would be invalid or too large."""
-        check_metadata(name, self._with_periodic(tags), self.table.service_names, self.config.gossip.max_metadata_bytes)
+        longest = with_periodic(tags, self._single_periodic_methods())  # A resting node lists fewer methods.
+        check_metadata(name, longest, self.table.service_names, self.config.gossip.max_metadata_bytes)
+
+    def _single_periodic_methods(self) -> frozenset[str]:
+        """Return the full names of the periodic methods that run on only one node of the cluster."""
+        methods = [handler.definition for handler in self.table.periodic.values()]
+        return frozenset(method.full_name for method in methods if method.schedule and not method.schedule.on_each)
 
     def _with_periodic(self, tags: Mapping[str, str]) -> dict[str, str]:
         """Return tags plus an internal tag with the periodic methods that this node offers to run.
@@ -345,14 +360,39 @@ class NodeAssembly(ServerAssembly):
         All nodes read this tag to agree on which node is chosen for each method. Methods that run on every node are
         not listed.
         """
-        methods = [handler.definition for handler in self.table.periodic.values()]
-        names = {method.full_name for method in methods if method.schedule and not method.schedule.on_each}
+        names = self._single_periodic_methods()
         # `self._periodic` makes the periodic calls. It is None until the tasks start; the port may not be open then.
         if self._periodic is not None and self.endpoint.draining.is_set():
             # A draining node is no longer chosen. In another tag, it lists the methods that it is still running, so
             # that no other node starts them.
             return with_periodic(tags, names & self._periodic.running, RUNNING_TAG)
+        if self._rest is not None:
+            names -= self._rest.withheld
         return with_periodic(tags, names)
+
+    async def _rest_after_halts(self, rest: PeriodicRest) -> None:
+        """Leave periodic methods to other nodes while this node's link flaps, until cancelled."""
+        with contextlib.suppress(trio.EndOfChannel):  # The node has been closed.
+            while True:
+                announced = rest.withheld
+                rest.update(
+                    trio.current_time(), is_writable=self.membership.writable, has_substitute=self._has_substitute
+                )
+                if rest.withheld != announced:
+                    await self._announce()
+                    continue
+                # Other nodes only matter while they have to run a method in place of this node.
+                news = self.hub.subscribe((WritableChanged, NodeEvent) if rest.withheld else (WritableChanged,), ())
+                try:
+                    with trio.move_on_at(rest.next_timer()):
+                        await news.get()
+                finally:
+                    self.hub.unsubscribe(news)
+
+    def _has_substitute(self, method: str) -> bool:
+        """Return whether another node can run a periodic method, given by its full name."""
+        service, _, _ = method.partition(".")
+        return has_substitute(self.registry.snapshot().all_workers(service, Selector()), method, self.local.id)
 
     async def _announce(self) -> None:
         """Publish the current tags, unless the membership task has ended."""
@@ -489,11 +529,12 @@ class NodeAssembly(ServerAssembly):
         await nursery.start(seeding.run)
         if book and self.config.join == "background":
             nursery.start_soon(self._joiner.keep_joining, book)
-        # If the port is bound to all addresses, the node has chosen one of them to advertise, and may be wrong.
-        is_address_guessed = self._advertise is None and self.address != self.endpoint.address
-        environment = current_environment()
-        if is_address_guessed and isinstance(environment, RealEnvironment):
+        if self._guessed_address is not None:
+            environment = self._guessed_address.environment
             nursery.start_soon(self._joiner.check_guessed_address, environment, name="rpcnet address check")
+        if methods := self._single_periodic_methods():
+            self._rest = PeriodicRest(methods)
+            nursery.start_soon(self._rest_after_halts, self._rest, name="rpcnet rest after halts")
         nursery.start_soon(self._leave_on_request, name="rpcnet leaving")
         if self._dashboard is not None:
             try:
@@ -596,6 +637,19 @@ class NodeAssembly(ServerAssembly):
         """Close the port and end all subscriptions."""
         super().close()
         self.hub.close()
+
+    async def wait_for_better_address(self) -> str:
+        """Wait until the node's address is useless, and return the IP address that a restart would advertise."""
+        if self._guessed_address is None:
+            await trio.sleep_forever()
+        return await self._guessed_address.wait_for_better(self._signs_of_reach)
+
+    def _signs_of_reach(self) -> SignsOfReach:
+        return SignsOfReach(
+            n_pings=self.endpoint.membership.count_pings(),
+            has_peers=len(self.registry.alive()) > 1,
+            is_refused=not self.membership.health.is_reachable,
+        )
 
     # --- for the methods of Node
 

@@ -148,13 +148,13 @@ class MembershipPort:
         self._dropped = 0
         self._malformed = 0
         # The port only holds the next three functions, so that parts of the node can reach each other. The membership
-        # task sets `on_datagram` and `was_pinged`, and the endpoint sets `hash_of_keys`.
+        # task sets `on_datagram` and `count_pings`, and the endpoint sets `hash_of_keys`.
         self.on_datagram: Callable[[ReceivedDatagram], None] | None = None
         """Processes a datagram, and must not raise; None while there is no membership task."""
         self.hash_of_keys: Callable[[], int] = lambda: 0
         """Returns a 32-bit hash of the key ring, which holds the keys that seal datagrams. Membership reads it."""
-        self.was_pinged: Callable[[], bool] = lambda: False
-        """Returns whether a ping of another node has arrived. The task that joins the cluster reads it."""
+        self.count_pings: Callable[[], int] = lambda: 0
+        """Returns how many pings of other nodes have arrived. The checks of the node's own address read it."""
         self.left: trio.Event = trio.Event()
         """Set by membership when this node's goodbye has been sent often enough. A node that leaves waits for it."""
 

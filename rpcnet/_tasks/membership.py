@@ -205,8 +205,8 @@ class MembershipTask:
         )
         # When two nodes compare their records, they also compare a hash of their encryption keys. The port has it.
         self._swim.roster.hash_of_keys = port.hash_of_keys
-        # `Joiner` asks the port whether any ping has arrived. If none has, this node may advertise a wrong address.
-        port.was_pinged = lambda: self._swim.was_pinged
+        # The node asks the port how many pings have arrived. If none has, it may advertise a wrong address.
+        port.count_pings = lambda: self._swim.n_pings
         self._routes = membership_routes(self._swim)
         """For each class of event that concerns the SWIM machine, the function that passes it to that machine."""
         self._mailbox = bus.mailbox("membership", *self._routes, QueryCancelled, ProbesSlowed, IsolationEnded)

@@ -177,8 +177,8 @@ class ProbeResponder:
         self._relays = RelayTable()
         self._probed_incarnation = roster.local.incarnation
         """This node's incarnation when the last ping arrived. Each refutation since then has raised the incarnation."""
-        self.was_pinged = False
-        """Whether a ping of another node has ever arrived. The task that joins the cluster reads this."""
+        self.n_pings = 0
+        """How many pings of other nodes have arrived. Each is a sign that this node advertises the right address."""
 
     # --- asking
 
@@ -223,7 +223,8 @@ class ProbeResponder:
         incarnation = self._roster.local.incarnation
         if isinstance(head, (Ping, ShortPing)):
             self._probed_incarnation = incarnation
-            self.was_pinged = self.was_pinged or not self._is_own(head)
+            if not self._is_own(head):
+                self.n_pings += 1
         if incarnation < self._probed_incarnation + _MAX_UNPROBED_REFUTATIONS:
             return []
         self._probed_incarnation = incarnation  # The next report takes three further refutations.

@@ -342,9 +342,9 @@ class SwimMachine:
         return effects + self._responder.check_reachability(datagram.head, now)
 
     @property
-    def was_pinged(self) -> bool:
-        """Whether a ping of another node has ever arrived."""
-        return self._responder.was_pinged
+    def n_pings(self) -> int:
+        """How many pings of other nodes have arrived."""
+        return self._responder.n_pings
 
     def _sender_of(self, head: Head | None) -> str | None:
         """Return the id of the node that asks or answers; None if there is none, or if it is unknown."""

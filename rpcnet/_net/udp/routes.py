@@ -41,6 +41,11 @@ def route_problem(bound: str, ip: str) -> str:
     return ""
 
 
+def is_own_address(ip: str) -> bool:
+    """Return whether an interface of this machine has an IP address."""
+    return not route_problem(ip, ip)
+
+
 def source_towards(ip: str) -> str | None:
     """Return this machine's address on the route to an IP address; None without a route."""
     try:

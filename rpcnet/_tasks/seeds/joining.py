@@ -189,7 +189,7 @@ class Joiner:
         await trio.sleep(_UNPINGED_INTERVALS * self._config.detector.probe_interval)
         snapshot = self._bus.latest(MembershipSnapshot)
         has_peers = snapshot is not None and sum(node.state is not NodeState.LEFT for node in snapshot.nodes) > 1
-        if self._endpoint.membership.was_pinged() or not has_peers:
+        if self._endpoint.membership.count_pings() > 0 or not has_peers:
             return
         host, port = parse_address(self._local.address)
         seed_host, _ = parse_address(self._seed)

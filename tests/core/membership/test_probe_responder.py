@@ -49,11 +49,12 @@ def test_a_ping_is_answered_to_its_source_address() -> None:
     assert reply == Datagram(Ack(7, A.id, A.id, Status.of(A)))
 
 
-def test_a_node_knows_whether_a_ping_has_ever_reached_it() -> None:
+def test_a_node_counts_the_pings_that_reach_it() -> None:
     swim = machine(A, B)
-    assert not swim.was_pinged
+    assert swim.n_pings == 0
     swim.handle_datagram(datagram(ping_from(B, A)), "b:1", 3.0)
-    assert swim.was_pinged
+    swim.handle_datagram(datagram(ping_from(A, B)), "a:1", 3.0)
+    assert swim.n_pings == 1
 
 
 def test_an_answer_contains_status_and_coordinates() -> None:
