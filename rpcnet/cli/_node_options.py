@@ -88,6 +88,15 @@ class NodeOptions:
             help="The address for other nodes, if it differs from --bind.",
         ),
     ] = None
+    exit_on_new_address: Annotated[
+        bool,
+        typer.Option(
+            "--exit-on-new-address/--no-exit-on-new-address",
+            envvar="RPCNET_EXIT_ON_NEW_ADDRESS",
+            show_default=False,
+            help="Drain and exit with 1 if the address that the node has chosen is useless, and a restart would help.",
+        ),
+    ] = False
     seeds: Annotated[
         list[str] | None,
         typer.Option(

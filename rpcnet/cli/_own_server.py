@@ -37,7 +37,7 @@ from ._request_options import RequestOptions
 from ._settings import configured, keys_in
 from ._unused import is_on_command_line, source_of, warn_of_other_variables, warn_unused
 
-_OF_THE_COMMAND = ("file", "metrics", "log_level", "as_json")
+_OF_THE_COMMAND = ("file", "exit_on_new_address", "metrics", "log_level", "as_json")
 """The options that work with any application."""
 
 

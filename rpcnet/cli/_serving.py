@@ -9,12 +9,13 @@ The rules for stopping:
 
 * If a signal arrives while the server is still being entered, the start is cancelled, because nothing was served yet.
 * After that, the first signal drains the server. The block then exits, and does not wait for calls a second time.
+* With ``--exit-on-new-address``, a node also stops if its address is useless (``_assembly/guessed_address.py``).
 * After ``rpcnet leave``, the node drains and leaves the cluster by itself, and the command only has to end.
 
 The rules for errors and output:
 
-* Exit code 2 means that a restart does not help: a setting, key material or the application is invalid. All other
-  errors have code 1, including an address that is still in use, so that a process manager tries again.
+* Exit code 2 means that a setting, key material or the application is invalid, so that a restart does not help until
+  that has changed. All other errors have code 1, including an address that is still in use.
 * An error that rpcnet raises on purpose is printed as one line. Only errors in the user's code get a traceback.
 * The log goes to standard error with timestamps, unless the application has configured logging itself.
 
@@ -73,7 +74,13 @@ class LogLevel(enum.Enum):
 
 
 async def serve(
-    server: Server, *, drain_timeout: float, output: Output, shows_events: bool, metrics: str | None = None
+    server: Server,
+    *,
+    drain_timeout: float,
+    output: Output,
+    shows_events: bool,
+    metrics: str | None = None,
+    exits_on_new_address: bool = False,
 ) -> int:
     """Serve until SIGTERM or SIGINT, then drain.
 
@@ -83,6 +90,7 @@ async def serve(
         output: prints that the server is ready, drains and has stopped.
         shows_events: print every event of the cluster too; requires a node.
         metrics: the TCP address for Prometheus, ``"host:port"``; None for no metrics.
+        exits_on_new_address: also stop if the server is a node, and a restart would give it a better address.
 
     Returns:
         the exit code of the process.
@@ -103,7 +111,7 @@ async def serve(
     async with endpoint as serve_metrics:
         # The first signal arrives in `signals`. It also starts the exit limit, which is extended by this argument.
         with ending_signals(drain_timeout + _extra_leave_seconds(server)) as signals:
-            serving = _Serving(server, drain_timeout, output, shows_events, serve_metrics)
+            serving = _Serving(server, drain_timeout, output, shows_events, serve_metrics, exits_on_new_address)
             async with (
                 in_background(output.run),
                 in_background(partial(serving.listen, signals)),
@@ -139,16 +147,18 @@ def _extra_leave_seconds(server: Server) -> float:
 class _Serving:
     """The state of one server, from its start to its end. The first fields are the arguments of :func:`serve`.
 
-    Once the server has been entered, ``_serve`` waits for ``_stop_requested``. There are three reasons to stop::
+    Once the server has been entered, ``_serve`` waits for ``_stop_requested``. There are four reasons to stop::
 
         reason                  noticed by                  who drains                 exit code
         a signal                listen                      _drain                     SIGTERM: 0 or 1; else 128 + n
         the node has left       _notice_leaving             the node, before it left   0 or 1
         sys.exit in a signal    _stop_from_signal_handler   the end of the server's    the argument of sys.exit
         handler of the app                                  block
+        a useless address       _notice_new_address         the end of that block      1
 
-    "0 or 1" is 0 if all calls have finished in time (``_is_drained``). Each reason also starts the exit limit. Before
-    the server has been entered, a signal cancels ``_scope`` instead, and nothing needs to be drained.
+    "0 or 1" is 0 if all calls have finished in time (``_is_drained``). The first three reasons also start the exit
+    limit. For a useless address, the limit starts as after an error, because nobody would kill a process that is late.
+    Before the server has been entered, a signal cancels ``_scope`` instead, and nothing needs to be drained.
     """
 
     server: Server
@@ -157,24 +167,29 @@ class _Serving:
     shows_events: bool
     serve_metrics: Callable[..., Awaitable[None]] | None
     """The task that answers Prometheus; None without ``--metrics``."""
+    exits_on_new_address: bool = False
     signal_exit: SignalExit = attrs.field(factory=SignalExit, init=False)
     """Delays a ``sys.exit`` in a signal handler of the application until the server has stopped."""
     _scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
     """Cancels the start of the server."""
     _stop_requested: trio.Event = attrs.field(factory=trio.Event, init=False)
-    """Set after a signal, after a ``sys.exit`` in a signal handler, or when the node has left its cluster."""
+    """Set for each of the reasons above."""
     _signal: signal.Signals | None = attrs.field(default=None, init=False)
     """The signal that has requested the stop; None if the stop has another reason."""
     _entered: trio.Event = attrs.field(factory=trio.Event, init=False)
     """Set when the server's block has been entered. From then on, a signal no longer cancels ``_scope``."""
     _is_drained: bool = attrs.field(default=True, init=False)
     """False while calls are being drained, and afterwards if some of them did not finish in time."""
+    _wants_restart: bool = attrs.field(default=False, init=False)
+    """Whether the node stops in order to choose its address again."""
 
     @property
     def exit_code(self) -> int:
         """After SIGTERM or ``rpcnet leave``, 0 if all calls have finished, and 1 if not. After signal n, 128 + n."""
         if self._signal not in (None, signal.SIGTERM):
             return 128 + self._signal
+        if self._wants_restart:
+            return 1
         return 0 if self._is_drained else 1
 
     async def listen(self, signals: AsyncIterator[int] | None) -> None:
@@ -209,10 +224,11 @@ class _Serving:
         async with (
             in_background(self._print_events),
             in_background(self._notice_leaving),
+            in_background(self._notice_new_address),
             in_background(partial(notify_service_manager, self._stop_requested)),
         ):
             await self._stop_requested.wait()
-            if self._signal is not None:  # The other two reasons to stop drain elsewhere; see the table above.
+            if self._signal is not None:  # The other reasons to stop drain elsewhere; see the table above.
                 await self._drain(self._signal)
 
     def _stop_from_signal_handler(self, token: trio.lowlevel.TrioToken) -> None:
@@ -236,6 +252,17 @@ class _Serving:
                         await node.drain()
                         self._is_drained = True
                     self._stop_requested.set()
+
+    async def _notice_new_address(self) -> None:
+        """Request the stop when the node's address is useless, and a restart would choose another."""
+        node = self.server
+        if not self.exits_on_new_address or not isinstance(node, rpcnet.Node):
+            return
+        better = await node._assembly.wait_for_better_address()  # noqa: SLF001 - the command is part of the package
+        if not self._stop_requested.is_set():
+            log.warning("%s exits, so that a restart advertises %s instead of %s", node.name, better, node.address)
+            self._wants_restart = True
+            self._stop_requested.set()
 
     def _start_exit_limit_after_leaving(self, node: rpcnet.Node) -> None:
         """Start the exit limit. The drain timeout counts from the moment when the node began to stop."""

@@ -58,7 +58,7 @@ C = TypeVar("C", bound=attrs.AttrsInstance)
 _ADDRESSES = {"bind": False, "advertise": True, "metrics": False}
 """The options that are addresses, and whether other nodes dial them."""
 _OF_SECURITY = ("cluster", "ca", "cert", "key", "gossip_keys")
-_OPTIONS = ("name", *_ADDRESSES, "profile", "drain_timeout", "log_level", *_OF_SECURITY)
+_OPTIONS = ("name", *_ADDRESSES, "exit_on_new_address", "profile", "drain_timeout", "log_level", *_OF_SECURITY)
 """The options of every command that runs a node, except seeds and tags."""
 _OF_NODES = ("join", "join_timeout", "leave_timeout", "admins")
 """The plain fields of ``NodeConfig`` that have no option."""

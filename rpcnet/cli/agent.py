@@ -36,6 +36,7 @@ def agent(options: NodeOptions, context: typer.Context) -> None:
             output=options.output,
             metrics=options.metrics,
             shows_events=True,
+            exits_on_new_address=options.exit_on_new_address,
         )
 
     run_until_signal(run, log_level=options.log_level)

@@ -6,16 +6,16 @@ Exit codes, the same for every command:
 0      success; for a command that serves: it received SIGTERM, and every running call finished
 1      failure: no seed answered, the node does not exist, the address is in use or does not exist yet, the node
        crashed, application code raised an exception, or calls exceeded the drain timeout and were cancelled
-2      an option, an argument, a setting, key material or the application is invalid; a restart does not help
+2      an option, an argument, a setting, key material or the application is invalid, or a file is missing
 64+n   a call ended with status number n: 67 INVALID_ARGUMENT, 68 DEADLINE_EXCEEDED, 69 NOT_FOUND,
        71 PERMISSION_DENIED, 76 UNIMPLEMENTED, 78 UNAVAILABLE, 80 UNAUTHENTICATED; see ``rpcnet.Status``
 128+n  ended by signal n: 130 for a graceful end after SIGINT; 128+n for an immediate end after a second signal; 141 if
        the reader of the output has gone
 ====== ================================================================================================================
 
-So a process manager that stops a service with SIGTERM sees success, or failure if work was lost. To restart only after
-failures that a restart may fix, exempt code 2 (in systemd ``RestartPreventExitStatus=2``). Let it wait for the drain
-timeout plus 20 seconds before it kills the process (``TimeoutStopSec=``, ``terminationGracePeriodSeconds``).
+So a process manager that stops a service with SIGTERM sees success, or failure if work was lost. Let it restart after
+code 2 too, because a file may be on a late mount, and a certificate may be about to be renewed. Let it wait for the
+drain timeout plus 20 seconds before it kills the process (``TimeoutStopSec=``, ``terminationGracePeriodSeconds``).
 """
 
 from __future__ import annotations

@@ -217,7 +217,7 @@ async def _serve(
     has_workers: bool,
     watched: ReadVariables,
 ) -> int:
-    """Create the services and their node, connect SIGHUP to the reload, and serve. Return the exit code.
+    """Create the services and their node, and serve. Return the exit code.
 
     ``application`` is the name from the command line, and ``imported`` returns the object that it names. ``source`` has
     the application's arguments. ``watched`` has the environment variables that the command has already read.
@@ -248,7 +248,13 @@ async def _serve(
     # `run_until_signal` has applied --log-level. So if the level differs now, the application has set another.
     if options.log_level is not None and logging.getLevelName(logging.root.level) != options.log_level.name:
         warn_unused(str(source_of(context, "log_level")), f"{application} sets the level of the root logger itself")
+    return await _serve_with_reloads(server, options, source, has_workers=has_workers)
 
+
+async def _serve_with_reloads(
+    server: Server, options: NodeOptions, source: ArgumentSource, *, has_workers: bool
+) -> int:
+    """Connect SIGHUP and ``rpcnet reload`` to the worker processes, and serve. Return the exit code."""
     # A server of the application's own class may lack these attributes.
     timeout = getattr(getattr(server, "config", None), "drain_timeout", rpcnet.NodeConfig().drain_timeout)
     pools = getattr(getattr(server, "_assembly", None), "pools", ())
@@ -261,7 +267,12 @@ async def _serve(
         server._assembly.on_reload = reload  # noqa: SLF001 - the command is part of the package
     with reloading_on_hangup(reloads, partial(_worker_pids, server)):
         return await serve(
-            server, drain_timeout=timeout, output=options.output, metrics=options.metrics, shows_events=False
+            server,
+            drain_timeout=timeout,
+            output=options.output,
+            metrics=options.metrics,
+            shows_events=False,
+            exits_on_new_address=options.exit_on_new_address,
         )
 
 

@@ -63,6 +63,7 @@ VALUES = {
     **dict.fromkeys(["propagate_metadata", "log_metadata", "token_header"], "till"),
     "access_log": "true",
     "tracebacks": "true",
+    "exit_on_new_address": "true",
     "cluster": "prod",
     "prefer_zone": "eu",
     "ca": "ca.pem",

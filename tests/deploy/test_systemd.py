@@ -87,13 +87,34 @@ def test_the_watchdog_restarts_a_node_that_stands_still(machine):
     machine.wait_until(machine.curl("pid"))
 
 
-def test_quick_failures_are_restarted_for_ever_but_a_wrong_setting_is_not(machine):
+def test_quick_failures_are_restarted_forever_and_the_node_starts_when_a_late_file_is_there(machine):
     machine.run("systemctl stop rpcnet; cp /etc/rpcnet/environment /root/environment")
     try:
         machine.run("echo PYTHONHOME=/missing >> /etc/rpcnet/environment; systemctl start --no-block rpcnet")
         machine.wait_until('[ "$(systemctl show --value -p NRestarts rpcnet)" -ge 8 ]')  # the default limit is 5
-        machine.run("sed -i 's/^PYTHONHOME=.*/RPCNET_PROFILE=wrong/' /etc/rpcnet/environment")
-        machine.wait_until("systemctl is-failed rpcnet")
-        assert show(machine, "ExecMainStatus") == "2"
+        machine.run("sed -i 's|^PYTHONHOME=.*|RPCNET_CONFIG=/etc/late.toml|' /etc/rpcnet/environment")
+        machine.wait_until("[ $(journalctl -u rpcnet | grep -c 'status=2/INVALIDARGUMENT') -ge 2 ]")
+        machine.run("echo 'profile = \"lan\"' > /etc/late.toml")
+        machine.wait_until("systemctl is-active rpcnet")
+        machine.wait_until(machine.curl("pid"))
     finally:
         machine.run("cp /root/environment /etc/rpcnet/environment")
+
+
+def test_a_node_returns_with_the_new_address_of_its_machine(machine):
+    def lease(ip):
+        """Give the machine's name an address of a second interface, because the tests come through the first one."""
+        machine.run(f"ip address flush dev lease; ip address add {ip}/24 dev lease")
+        machine.run(f"printf '127.0.0.1 localhost\\n{ip} lab\\n' > /etc/hosts")
+
+    machine.run("cp /etc/hosts /root/hosts; ip link add lease type veth peer name far; ip link set lease up")
+    try:
+        lease("10.78.0.3")
+        machine.run("systemctl restart rpcnet")
+        machine.wait_until("journalctl -u rpcnet | grep 'ready: lab at 10.78.0.3:7946'")
+        lease("10.78.0.33")
+        machine.wait_until("journalctl -u rpcnet | grep 'ready: lab at 10.78.0.33:7946'")
+        machine.wait_until(machine.curl("pid"))
+        assert show(machine, "NRestarts") == "1"
+    finally:
+        machine.run("cp /root/hosts /etc/hosts; ip link delete lease; systemctl restart rpcnet")
