@@ -350,7 +350,7 @@ class WorkerProcessAssembly:
     async def _send_metrics(self) -> None:
         """Send the application's own metrics to the node, which exports them for all of its processes."""
         collected = await self._metrics.collect()
-        # `collected` is None if the application does not use `prometheus_client`, or if collecting has failed.
+        # `collected` is None if the application does not use `prometheus_client`.
         families = collected and [Family.of(metric) for metric in collected]
         self._socket.tell(Message.METRICS, families)
 
