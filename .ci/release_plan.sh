@@ -4,9 +4,12 @@
 # A result only holds for the files that were tested. So the record of a passed step is a hash of these files, and a
 # step is due again when the hash changes. Uncommitted changes get no record, because some steps test a clone.
 
-# The steps of every release. Those that leave a core idle come first, while the background steps run.
+# The steps of every release. `marked` runs first and alone, because it finds the most faults, and each fix makes all
+# steps due again. Then come the steps that leave a core idle, while the background steps run.
+at_first=(marked)
 in_background=(pythons extras)
-in_foreground=(ssh slurm lowest newest spawned macos coverage marked manual)
+in_foreground=(ssh slurm lowest newest spawned macos coverage manual)
+of_every_release=("${at_first[@]}" "${in_background[@]}" "${in_foreground[@]}")
 by_subject=(compare net large aioquic simulations windows torch dashboard integrations log_export benchmarks deploy)
 on_request=(exhaustive combinations other_pythons all_spawned)
 

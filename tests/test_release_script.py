@@ -108,6 +108,12 @@ def test_it_chooses_the_steps_whose_subject_has_changed_since_the_last_release(r
 
 
 @pytest.mark.usefixtures("change")
+def test_the_marked_tests_end_before_any_other_step_begins(run):
+    others = dict.fromkeys(listed_steps(run)[0], "test -e .release/marked")
+    assert release(run, **others | {"marked": "true"}) == (set(others), True)
+
+
+@pytest.mark.usefixtures("change")
 def test_a_further_run_repeats_only_the_steps_that_have_failed(run):
     assert release(run, slurm="false", extras="false") == (set(listed_steps(run)[0]), False)
     assert run(".ci/release", "--list").stdout.endswith("due now: extras slurm\n")
@@ -138,7 +144,7 @@ def test_a_change_to_the_code_voids_all_steps_and_a_change_to_the_manual_only_it
 def test_a_commit_during_the_run_voids_the_steps_up_to_it(run):
     assert not release(run, lowest=f"touch new.py && {COMMIT}")[1]
     repeated, is_ready = release(run)
-    assert repeated - {"pythons", "extras"} == {"ssh", "slurm", "lowest"}  # The background steps run at any time.
+    assert repeated - {"pythons", "extras"} == {"marked", "ssh", "slurm", "lowest"}  # Those two run at any time.
     assert is_ready
 
 
