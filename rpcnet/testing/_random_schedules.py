@@ -9,12 +9,21 @@ a function that returns the faults of one episode. For example, with the pattern
     node 1               [cut off]x                   x         x: crashes, and restarts immediately
     node 2                        x         [cut off ]x
 
+A server that forgets its leases in a restart only does harm if a holder cannot notice that restart. So with
+``overlap=True``, some seeds give an *overlapping* schedule, in which nodes restart during a fault of another node::
+
+    seconds   0         1         2         3         4
+    node 0      [paused          ]     x
+    node 1       x                     x
+    node 2       x                    [paused            ]
+
 The rules of this file:
 
 * A schedule repeats only one or two patterns at one *pace*, which is the mean length of its episodes. The patterns and
   the pace differ from seed to seed. This is swarm testing (Groce et al., 2012): in a mixture of all kinds of faults,
   the kinds mask each other, and no kind occurs often enough in a row.
-* Episodes do not overlap, because ``play`` ignores a fault of a node that is down.
+* Episodes do not overlap each other, and an episode stops each node at most once, because ``play`` ignores a fault of a
+  node that is down.
 * A correct program can survive every schedule. All faults end within ``seconds``, every node returns with its disk, and
   clocks keep their rate.
 * Users keep seeds in their tests, so the schedule of a seed must never change. Of ``random.Random``, only the method
@@ -25,7 +34,7 @@ The rules of this file:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import permutations
+from itertools import permutations, product
 from random import Random
 from typing import TypeAlias, TypeVar
 
@@ -33,6 +42,7 @@ import attrs
 
 from rpcnet._simulator.membership.scenario import Block, Partition, Pause, Restart
 from rpcnet._util.checks import check_number, check_whole
+from rpcnet.errors import ConfigError
 
 from ._schedules import Bounce, ClusterFault, FaultSchedule, Loss, SlowLink
 
@@ -47,6 +57,8 @@ MAX_EPISODES = 500
 _CIRCLE = 2**32
 _GOLDEN_STEP = 2_654_435_769
 """``_CIRCLE`` divided by the golden ratio."""
+_SEEDS_PER_OVERLAP = 3
+"""With ``overlap=True``, the last of every three seeds gives an overlapping schedule."""
 
 # These times are in milliseconds.
 _QUICK_RESTART = (10, 200)
@@ -80,6 +92,16 @@ class _Dice:
 
     def shuffled(self, items: Sequence[T]) -> list[T]:
         return sorted(items, key=lambda _: self._random())
+
+
+def _spread(number: int, choices: Sequence[T]) -> T:
+    """Return the choice for a number, such that any range of numbers is spread evenly over the choices.
+
+    A search tries consecutive seeds. With independent choices, a hundred seeds could miss a pattern by bad luck. Steps
+    of the golden ratio avoid that (Fibonacci hashing).
+    """
+    position = number * _GOLDEN_STEP % _CIRCLE
+    return choices[position * len(choices) // _CIRCLE]
 
 
 @attrs.frozen
@@ -227,10 +249,68 @@ _SLOW = _Tempo(
 """Faults outlast timeouts, leases and the failure detector."""
 
 
+# --- overlapping faults
+
+# These times are in milliseconds too.
+_OVERLAP_PACES = (1500, 6000)
+"""A fault must outlast a short lease, and still occur several times in a schedule."""
+_OVERLAP_DOWNTIME = (10, 80)
+_OVERLAP_RECOVERY = (10, 1000)
+"""The time before an episode, in which the previous victim can act on its outdated state."""
+
+_Moment: TypeAlias = Callable[[_Episode, _Dice], int]
+"""Returns the milliseconds from the start of an episode to its restarts, which must end before the episode does."""
+
+
+def _soon_after_start(_: _Episode, dice: _Dice) -> int:
+    """Restart while the victim's lease is still valid."""
+    return dice.between(10, 200)
+
+
+def _shortly_before_end(episode: _Episode, dice: _Dice) -> int:
+    """Restart after another node has taken over, and just before the victim returns."""
+    return episode.length - dice.between(100, min(500, episode.length - 10))
+
+
+def _at_any_moment(episode: _Episode, dice: _Dice) -> int:
+    return dice.between(10, episode.length - 100)
+
+
+def _isolate_victim(episode: _Episode, _: _Dice) -> list[Partition]:
+    return [Partition(episode.at, (1, episode.nodes - 1), episode.seconds, (episode.victim,))]
+
+
+def _overlapping_faults(seed: int, dice: _Dice, nodes: int, end: int) -> Iterator[ClusterFault]:
+    """Pause or isolate one node after another, and meanwhile restart one other node or all other nodes."""
+    patterns: list[_Pattern] = [_pause, _isolate_victim]
+    moments: list[_Moment] = [_soon_after_start, _shortly_before_end, _at_any_moment]
+    variants = list(product(patterns, moments, [1, nodes - 1]))
+    pattern, moment, n_restarted = _spread(seed // _SEEDS_PER_OVERLAP, variants)
+    for episode in _long_episodes(dice, nodes, end):
+        yield from pattern(episode, dice)
+        restart_at = episode.start + moment(episode, dice)
+        for node in sorted(episode.others[:n_restarted]):
+            yield Bounce(restart_at / 1000, node, dice.between(*_OVERLAP_DOWNTIME) / 1000)
+
+
+def _long_episodes(dice: _Dice, nodes: int, end: int) -> Iterator[_Episode]:
+    """Divide the time until ``end`` into episodes that are long enough for a restart, with time between them."""
+    pace = max(dice.magnitude(*_OVERLAP_PACES), end // MAX_EPISODES)
+    pace = min(pace, end // 2)  # Even the shortest schedule must have room for its first episode.
+    start = min(dice.between(*_OVERLAP_RECOVERY), end // 4)
+    while True:
+        length = dice.between(pace * 7 // 10, pace * 13 // 10)
+        if start + length > end:
+            return
+        victim, *others = dice.shuffled(range(nodes))
+        yield _Episode(start, length, victim, others)
+        start += length + dice.between(*_OVERLAP_RECOVERY)
+
+
 # --- schedules
 
 
-def random_schedule(seed: int, *, nodes: int, seconds: float) -> FaultSchedule:
+def random_schedule(seed: int, *, nodes: int, seconds: float, overlap: bool = False) -> FaultSchedule:
     """Return a schedule that repeats one or two kinds of faults; the kinds and their pace depend on the seed.
 
     The faults are crashes and restarts of one node or of all nodes, pauses, partitions, one-way cuts, loss and slow
@@ -240,24 +320,34 @@ def random_schedule(seed: int, *, nodes: int, seconds: float) -> FaultSchedule:
         seed: a whole number, 0 or more; usually the fixture ``rpcnet_seed``.
         nodes: the number of nodes that the faults may hit, from 1 to 100.
         seconds: the time by which all faults have ended, from 1 to 3,600.
+        overlap: whether every third seed instead pauses or isolates a node, and meanwhile restarts other nodes. That
+            reveals leases and fencing tokens that a restart forgets. It has no effect with a single node.
 
     Raises:
-        ConfigError: an argument is not a number in its range.
+        ConfigError: an argument is not a number in its range, or ``overlap`` is not a bool.
     """
     check_whole("random_schedule: seed", seed, 0)
     check_whole("random_schedule: nodes", nodes, 1, MAX_NODES)
     check_number("random_schedule: seconds", seconds, MIN_SECONDS, MAX_SECONDS)
+    if not isinstance(overlap, bool):
+        raise ConfigError(f"random_schedule: overlap = {overlap!r}: must be True or False")
     dice = _Dice(seed)
     end = int(seconds * 1000) - _REST
 
-    faults: list[ClusterFault] = []
+    is_overlapping_seed = seed % _SEEDS_PER_OVERLAP == _SEEDS_PER_OVERLAP - 1
+    if overlap and is_overlapping_seed and nodes > 1:
+        return FaultSchedule(nodes, _overlapping_faults(seed, dice, nodes, end))
+    return FaultSchedule(nodes, _consecutive_faults(seed, dice, nodes, end))
+
+
+def _consecutive_faults(seed: int, dice: _Dice, nodes: int, end: int) -> Iterator[ClusterFault]:
+    """Repeat one or two patterns back to back, in half of the schedules on a slow network."""
     if dice.chance(0.5):
-        faults += _slow_network(dice, nodes, end)
+        yield from _slow_network(dice, nodes, end)
     tempo, patterns = _choose_patterns(seed, dice, nodes)
     for episode in _episodes(dice, tempo, nodes, end):
         pattern = dice.choice(patterns)
-        faults += pattern(episode, dice)
-    return FaultSchedule(nodes, faults)
+        yield from pattern(episode, dice)
 
 
 def _slow_network(dice: _Dice, nodes: int, end: int) -> Iterator[SlowLink]:
@@ -270,10 +360,7 @@ def _slow_network(dice: _Dice, nodes: int, end: int) -> Iterator[SlowLink]:
 def _choose_patterns(seed: int, dice: _Dice, nodes: int) -> tuple[_Tempo, list[_Pattern]]:
     """Choose the tempo of a schedule, and one or two of its patterns."""
     choices = [(tempo, pattern) for tempo in (_FAST, _SLOW) for pattern in tempo.candidates(nodes)]
-    # A search tries consecutive seeds. With independent choices, a hundred seeds could miss a pattern by bad luck.
-    # Steps of the golden ratio spread any range of seeds evenly over the choices (Fibonacci hashing).
-    position = seed * _GOLDEN_STEP % _CIRCLE
-    tempo, first = choices[position * len(choices) // _CIRCLE]
+    tempo, first = _spread(seed, choices)
     if dice.chance(0.5):
         return tempo, [first]
     return tempo, [first, dice.choice(tempo.candidates(nodes))]
