@@ -327,8 +327,14 @@ def _load(home: str) -> ModuleType:
     """
     from ._util.collector import importing  # noqa: PLC0415 - `import rpcnet` loads no other module
 
-    with importing():
-        module = importlib.import_module(f"{__name__}.{home}")
+    path = f"{__name__}.{home}"
+    if path in sys.modules:
+        # Every `Node(...)` comes here. `importing` resets the collector's counters, so a process that often creates
+        # nodes would never have a full collection.
+        module = importlib.import_module(path)  # This waits if another thread is still importing the module.
+    else:
+        with importing():
+            module = importlib.import_module(path)
     for module_name, names in _HOMES.items():
         _publish(sys.modules.get(f"{__name__}.{module_name}"), names)
     return module

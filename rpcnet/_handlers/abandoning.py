@@ -24,6 +24,7 @@ from trio.lowlevel import Task
 from rpcnet._util.trio_internals import (
     asyncio_wait,
     is_held_by_thread,
+    keep_until_cancelled,
     remove_shields,
     stop_resuming,
     take_over_thread,
@@ -93,4 +94,5 @@ def _release(running: Mapping[Task, str], *, asyncio_too: bool) -> None:
                 trio.lowlevel.spawn_system_task(take_over_thread, member, name=f"abandoned thread of {name}")
             elif asyncio_too and (wait := asyncio_wait(member)) and wait.future and not wait.future.done():
                 log.warning("%s still runs in asyncio, where it is abandoned", name)
+                keep_until_cancelled(wait.future)
                 wait.abandon(member)

@@ -20,7 +20,10 @@ _NEVER = 1_000_000_007
 
 @contextmanager
 def importing() -> Iterator[None]:
-    """Pause the collection of the older generations during a block that imports many of our own modules."""
+    """Pause the collection of the older generations during a block that imports many of our own modules.
+
+    The end of the block may postpone the next full collection, so do not use this in code that runs repeatedly.
+    """
     young, middle, old = gc.get_threshold()
     if middle == _NEVER:
         # A surrounding block, or a block in another thread, has paused the collection and will resume it.
