@@ -21,7 +21,6 @@ The rules of this file:
 from __future__ import annotations
 
 import functools
-import gc
 import operator
 from collections import OrderedDict, deque
 from collections.abc import Hashable
@@ -137,11 +136,12 @@ class ModelStates:
 
 def _is_immutable(value: object) -> bool:
     """Return whether a state consists only of scalars, tuples and frozensets. Most do, so this test must be fast."""
-    level = [value]
-    while level:
+    level: list[Any] = [value]
+    while not _SCALARS.issuperset(map(type, level)):
         if not _IMMUTABLE.issuperset(map(type, level)):
             return False
-        level = gc.get_referents(*level)  # These are the items of all tuples and frozensets in the level.
+        containers = [item for item in level if type(item) not in _SCALARS]
+        level = list(chain.from_iterable(containers))
     return True
 
 
