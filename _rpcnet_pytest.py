@@ -266,16 +266,23 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     said = [note for note in notes if note.startswith("What happened:")]
     for note in said:
         notes.remove(note)  # or the traceback would show it too
+    if call.when == "call" and _CLUSTER in getattr(item, "fixturenames", ()):
+        # `run` suggests a call of itself, but it is the plugin that calls `run` for this test.
+        notes[:] = [_how_to_repeat(item) if ". The same again: " in note else note for note in notes]
     made = yield
     report = None if made.excinfo else made.get_result()
     if report is None or not report.failed or not is_ours:
         return
     if report.when == "call" or any(note.startswith("Seed ") for note in notes):  # fixtures may run scenarios, too
-        said.append(f"Seed {_seed_of(item)}. The same again: {_command(item)}")
+        said.append(_how_to_repeat(item))
         said += [note for note in notes if note.startswith("The trace is ")]
         if os.environ.get("PYTHONHASHSEED", "") in ("", "random"):
             said.append("PYTHONHASHSEED is not set. If your code iterates over sets, set it to make runs repeatable.")
         report.sections.append(("rpcnet", "\n".join(said)))
+
+
+def _how_to_repeat(item: pytest.Item) -> str:
+    return f"Seed {_seed_of(item)}. The same again: {_command(item)}"
 
 
 def _command(item: pytest.Item) -> str:
@@ -295,6 +302,6 @@ def _command(item: pytest.Item) -> str:
     path = os.path.relpath(item.config.rootpath / file, item.config.invocation_params.dir)
     hashes = os.environ.get("PYTHONHASHSEED", "random")
     before = "" if hashes in ("", "random") else f"PYTHONHASHSEED={hashes} "
-    if os.environ.get("RPCNET_ENGINE") == "native":  # The same seed gives another run with the default engine.
+    if os.environ.get("RPCNET_ENGINE") == "native":  # The same seed gives another run with aioquic.
         before += "RPCNET_ENGINE=native "
     return before + shlex.join(["pytest", f"{path}::{name}", *more])

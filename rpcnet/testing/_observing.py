@@ -29,7 +29,7 @@ import functools
 import logging
 import reprlib
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from typing import Any, TypeVar
 
@@ -48,8 +48,11 @@ from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._services.definitions import BUILTIN_PREFIX
 from rpcnet._simulator.net.patching import assigned
 from rpcnet._simulator.traces.recorder import MAX_ENTRIES
+from rpcnet._util.blocks import Block
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.errors import RpcNetError, StatusError
+from rpcnet.node import Node
+from rpcnet.server import Server
 from rpcnet.service import MethodDefinition
 
 from ._call_identity import Port, Requests, content_of
@@ -65,6 +68,8 @@ _MAX_TEXT = 200
 """The maximum number of characters for an error or a log message."""
 _HAS_RUN_EARLIER = "_earlier_attempt_may_have_run"
 """The attribute that marks an error with ``never_ran``, if that is only true of the last attempt of its call."""
+_INFRASTRUCTURE = ("rpcnet", "quic", "asyncio", "trio")
+"""The loggers of rpcnet and of the libraries on which it runs."""
 _REPR = reprlib.Repr()
 # One long string or list must leave room for the fields that follow it.
 _REPR.maxstring = _REPR.maxother = 100
@@ -307,6 +312,65 @@ def watched_callers(calls: Calls) -> Iterator[None]:
         assigned(OutgoingCalls, "begin", watched_begin),
     ):
         yield
+
+
+@contextmanager
+def watched_exits(note: Callable[[BaseException], None]) -> Iterator[None]:
+    """Inside the block, call ``note`` with each exception that begins to leave the block of a node, server or client.
+
+    Such a block ends gracefully, which takes time. So the exception only reaches the simulation after that time. If
+    the block is cancelled because a task beside it has failed, ``note`` gets the exception of that task.
+    """
+
+    def watched(usual_exit: Callable[..., T]) -> Callable[..., T]:
+        def watched_exit(manager: object, kind: object, error: BaseException | None, traceback: object) -> T:
+            if error is not None and trio.lowlevel.in_trio_task() and current_process() is not None:
+                for cause in _errors_in_nurseries() if isinstance(error, trio.Cancelled) else [error]:
+                    note(cause)
+            return usual_exit(manager, kind, error, traceback)
+
+        return watched_exit
+
+    with ExitStack() as patches:
+        for owner in (Node, Server, Block):
+            patches.enter_context(assigned(owner, "__aexit__", watched(vars(owner)["__aexit__"])))
+        yield
+
+
+def _errors_in_nurseries() -> Iterator[BaseException]:
+    """Yield the exceptions that wait in the nurseries of the current task and of its ancestors."""
+    task = trio.lowlevel.current_task()
+    nurseries = list(task.child_nurseries)
+    while task.parent_nursery is not None:
+        task = task.parent_nursery.parent_task
+        nurseries += task.child_nurseries
+    for nursery in nurseries:
+        errors = getattr(nursery, "_pending_excs", ())  # Trio has no public name for this list.
+        yield from (error for error in errors if not isinstance(error, trio.Cancelled))
+
+
+@contextmanager
+def watched_log_level(note: Callable[[int], None]) -> Iterator[None]:
+    """Inside the block, call ``note`` with the level of each record that only the level of the root logger prevents."""
+    is_enabled_for = logging.Logger.isEnabledFor
+
+    def watched(logger: logging.Logger, level: int) -> bool:
+        if is_enabled_for(logger, level):
+            return True
+        if logger.name.partition(".")[0] not in _INFRASTRUCTURE and current_process() is not None:
+            is_disabled = logger.disabled or level <= logger.manager.disable
+            if not is_disabled and _has_level_of_root(logger):
+                note(level)
+        return False
+
+    with assigned(logging.Logger, "isEnabledFor", watched):
+        yield
+
+
+def _has_level_of_root(logger: logging.Logger) -> bool:
+    while logger.parent is not None and logger.level == logging.NOTSET:
+        logger = logger.parent
+    return logger is logging.root
 
 
 @contextmanager

@@ -54,7 +54,7 @@ from rpcnet._handlers.asyncio.hints import lacks_asyncio
 from rpcnet._middleware.middleware import sole_error
 from rpcnet._net.environment import set_environment_here
 from rpcnet._simulator.net.memory import MemoryNetwork
-from rpcnet._simulator.traces.recorder import Recorder
+from rpcnet._simulator.traces.recorder import Moment, Recorder
 from rpcnet._simulator.traces.trace import EntryKind
 from rpcnet._util.observers import RunObserver, run_observer
 from rpcnet._util.tracebacks import keeping_frames
@@ -67,13 +67,17 @@ from ._call_identity import Port
 from ._host_faults import HostFaults
 from ._killing import ShieldOpener, open_shields
 from ._nodes import DiskLoss, Process, SimulatedNode, current_process
-from ._observing import CallRecorder, Calls, described, recorded_log, watched_callers
+from ._observing import CallRecorder, Calls, described, recorded_log, watched_callers, watched_exits, watched_log_level
 from ._virtual import virtual_machine
 
 RETRY_INTERVAL = 1.0
 """Seconds after which a process starts again, if it could not join while a fault schedule was injecting faults."""
 _DEAD = "dead"
 """The reason for which the tasks of a killed process are frozen."""
+_FIRST_SEEN = "_first_seen_by_simulation"
+"""The attribute in which an exception keeps the token of a run, and the ``Moment`` at which that run first saw it. A
+table of exceptions would keep their frames alive.
+"""
 _MAX_INTACT = 10
 """How many recently killed processes keep their connections, because the scenario may still be looking at them. Older
 ones drop their connections, to save memory.
@@ -152,6 +156,10 @@ class Processes(HostFaults):
         """Whether the clocks and the randomness of the standard library have been replaced."""
         self._is_ending = False
         """Whether the scenario is over. What processes do while they unwind is not recorded."""
+        self._is_dropping = False
+        """Whether a dead process is dropping its connections. That ends its calls, which the process cannot observe."""
+        self._token = object()
+        """Identifies this run in ``_FIRST_SEEN``, because a test may raise one exception object in several runs."""
 
     def _supervise(self, supervision: Supervision) -> None:
         """Install the hooks through which the cluster sees the nodes, calls and log messages of the run."""
@@ -170,7 +178,9 @@ class Processes(HostFaults):
         parts_in_use.clear()
         enter = supervision.patches.enter_context
         enter(recorded_log(lambda process, text: self._note_detail(process, process.name, "log", text)))
+        enter(watched_log_level(self._note_dropped_record))
         enter(watched_callers(self._calls))
+        enter(watched_exits(self._note_exception))
         enter(default_limiter_from(_limiter_of_current_process))  # Each process has its own limit on threads.
         if supervision.is_strict:
             self._make_virtual()
@@ -234,8 +244,28 @@ class Processes(HostFaults):
 
         The entry is in the trace that ``run`` returns only if the process is strict.
         """
-        if not self._is_ending:
+        if not (self._is_ending or self._is_dropping):
             self._recorder.detail(self._clocks.true_time(), name, what, kind, cause, is_shown=process.is_strict)
+
+    def _note_dropped_record(self, level: int) -> None:
+        if not self._is_ending:
+            self._recorder.dropped_log_level = max(self._recorder.dropped_log_level, level)
+
+    def _note_exception(self, error: BaseException) -> None:
+        """Remember when an exception was first seen, in case the exception is reported later."""
+        if not self._is_ending and self._first_seen(error) is None:
+            moment = self._recorder.reserve(self._clocks.true_time())
+            for leaf in leaves_of(error):
+                vars(leaf)[_FIRST_SEEN] = (self._token, moment)
+
+    def _first_seen(self, error: BaseException) -> Moment | None:
+        marks = [vars(leaf).get(_FIRST_SEEN, (None, None)) for leaf in leaves_of(error)]
+        return min((moment for token, moment in marks if token is self._token), default=None)
+
+    def _raised_at(self, error: BaseException) -> float:
+        """Return when an exception that has just reached the simulation was raised."""
+        moment = self._first_seen(error)
+        return self._clocks.true_time() if moment is None else moment.at
 
     def _report(self, process: Process, name: str, error: BaseException, where: str, cause: int = 0) -> None:
         """Record an exception that was raised in a process, and cancel the scenario if the exception fails the run.
@@ -253,13 +283,18 @@ class Processes(HostFaults):
         run = self._supervision
         # A trace must be reproducible. If the process is not strict, the message may differ between runs with one seed.
         text = described(error) if process.is_strict else type(error).__name__
-        self._note(name, f"raises {text}, in {where}", "call" if cause else "log", cause)
+        # A handler's exception stays among the steps of its call, in their order.
+        moment = None if cause else self._first_seen(error)
+        moment = moment or self._recorder.reserve(self._clocks.true_time())
+        self._recorder.note_earlier(moment, name, f"raises {text}, in {where}", "call" if cause else "log", cause)
+        self._notify()
         # In a strict process, every unexpected exception fails the run. In other processes, only assertions do.
         unexpected = [leaf for leaf in leaves_of(error) if not isinstance(leaf, run.allowed)]
         fails_run = any(process.is_strict or _is_assertion(leaf) for leaf in unexpected)
         if fails_run and run.failure is None:  # Only the first failure is raised.
             error.add_note(f"Raised on {name}, in {where}. If the test expects this, name its class in allow_errors=.")
             run.failure = error
+            self._recorder.raised_at = moment.at
             run.patches.enter_context(keeping_frames(error))  # A debugger needs the variables of these frames.
             run.scope.cancel(reason=f"{name} has failed")
 
@@ -437,8 +472,15 @@ class Processes(HostFaults):
         process.close()  # This closes its ports and event subscriptions, on which the scenario may be waiting.
         self._recently_dead.append(process)
         if len(self._recently_dead) > _MAX_INTACT:
-            self._recently_dead.pop(0).drop_connections()
+            self._drop_connections(self._recently_dead.pop(0))
         self._mark_ended(host, process)
+
+    def _drop_connections(self, process: Process) -> None:
+        self._is_dropping = True
+        try:
+            process.drop_connections()
+        finally:
+            self._is_dropping = False
 
     def _mark_ended(self, host: SimulatedNode, process: Process) -> None:
         """Mark a host as down, and wake all tasks that wait for its process."""

@@ -19,6 +19,7 @@ The rules of this file:
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 import os
 import re
@@ -68,6 +69,8 @@ class Reproduction:
 
     scenario: str
     """The name of the scenario's function."""
+    call: str | None
+    """The call of ``run`` that repeats the run; None if the scenario has no name, or needs further arguments."""
     seed: int
     test: str
     """The id of the test in pytest; empty outside pytest."""
@@ -77,13 +80,15 @@ class Reproduction:
     """Whether the run uses the native engine, with which the same seed gives another run."""
 
     @classmethod
-    def of(cls, scenario: Callable[..., object], seed: int, directory: str | Path | None) -> Reproduction:
+    def of(cls, scenario: ScenarioFunction, seed: int, options: _Options, directory: str | Path | None) -> Reproduction:
         """Collect the values for a run; environment variables supply the test and the default directory."""
         trace_dir = directory or read_variable(TRACE_DIR_VARIABLE)
         test = os.environ.get(_TEST_VARIABLE, "").rpartition(" (")[0]  # pytest appends the phase, as in " (call)".
         name = getattr(scenario, "__qualname__", type(scenario).__qualname__)
         is_native = read_variable("RPCNET_ENGINE") == "native"
-        return cls(name, seed, test, Path(trace_dir) if trace_dir else None, is_native)
+        has_name = inspect.isfunction(scenario) and scenario.__name__.isidentifier()
+        call = f"rpcnet.testing.run({scenario.__name__}, seed={seed})" if has_name and options.are_defaults else None
+        return cls(name, call, seed, test, Path(trace_dir) if trace_dir else None, is_native)
 
     @property
     def saves(self) -> bool:
@@ -94,7 +99,7 @@ class Reproduction:
         """Save the trace of each run, and add notes to the error: how to reproduce it, and what happened."""
         test = f", in {self.test}" if self.test else ""
         engine = " with RPCNET_ENGINE=native" if self.is_native else ""
-        call = f"rpcnet.testing.run({self.scenario}, seed={self.seed})"
+        call = self.call or f"pass seed={self.seed} to the same call of rpcnet.testing.run"
         error.add_note(f"Seed {self.seed}. The same again: {call}{engine}{test}")
         if self.directory is not None:
             for number, recorder in enumerate(recorders, 1):
@@ -120,8 +125,15 @@ def _report(error: BaseException, recorder: Recorder) -> list[str]:
     ended_at = math.inf if recorder.ended_at is None else recorder.ended_at
     # A history is checked at the end of a run, but its error knows when the violation happened.
     failed_at = error.at if isinstance(error, NotLinearizable) else None
-    story = summary(trace, described(error), parameters=recorder.parameters, failed_at=failed_at)
-    return [*listing(recorder.schedules, ended_at), *story]
+    story = summary(
+        trace, described(error), parameters=recorder.parameters, failed_at=failed_at, raised_at=recorder.raised_at
+    )
+    lines = [*listing(recorder.schedules, ended_at, trace.nodes), *story]
+    if recorder.dropped_log_level:
+        level = "INFO" if recorder.dropped_log_level >= logging.INFO else "DEBUG"
+        remedy = f"pass --log-level={level}" if _TEST_VARIABLE in os.environ else f"set the root logger to {level}"
+        lines.append(f"Records below the log level were dropped. To see them here, {remedy}.")
+    return lines
 
 
 ScenarioFunction = Callable[[SimulatedCluster], Awaitable[object]]
@@ -175,9 +187,9 @@ def run(
     """
     __tracebackhide__ = True
     _check(scenario, seed, max_trace_entries)
-    reproduction = Reproduction.of(scenario, seed, trace_dir)
     runs_twice = is_check_wanted() if check_determinism is None else check_determinism
     options = _Options(starts_at, limit, max_turns, stuck_after, strict, allow_errors)
+    reproduction = Reproduction.of(scenario, seed, options, trace_dir)
     needs_datagrams = runs_twice or reproduction.saves
     run_once = partial(_record, scenario, seed, options, max_trace_entries, keeps=needs_datagrams, shows=trace_messages)
     first = run_once()
@@ -232,6 +244,11 @@ class _Options:
     is_strict: bool
     allowed: Any
     """The argument ``allow_errors``."""
+
+    @property
+    def are_defaults(self) -> bool:
+        usual_limit = inspect.signature(run).parameters["limit"].default
+        return self == _Options(STARTS_AT, usual_limit, MAX_TURNS, STUCK_AFTER, is_strict=False, allowed=())
 
     def __attrs_post_init__(self) -> None:
         are_classes = isinstance(self.allowed, tuple) and all(
@@ -321,6 +338,8 @@ async def _main(
                 with supervision.scope:  # A process that fails the run cancels this scope.
                     error = await _error_of(scenario, cluster, seed, options.limit, watchdog)
                 recorder.ended_at = network.clock()
+                if error is not None and supervision.failure is None:
+                    recorder.raised_at = cluster._raised_at(error)  # noqa: SLF001 - as above
                 await cluster.end()
             except BaseException as interruption:
                 # The run is interrupted, so let all processes unwind, without waiting for them as `end` does. After

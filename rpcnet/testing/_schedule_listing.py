@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import textwrap
+from collections.abc import Iterable, Iterator, Sequence
 
 import attrs
 
@@ -14,8 +15,11 @@ _MAX_LISTED = 200
 _WIDTH = 116
 
 
-def listing(played: Iterable[tuple[float, FaultSchedule]], ended_at: float) -> Iterator[str]:
-    """Yield the lines that show each schedule, given the time at which it began, up to the end of the run."""
+def listing(played: Iterable[tuple[float, FaultSchedule]], ended_at: float, nodes: Sequence[str]) -> Iterator[str]:
+    """Yield the lines that show each schedule, given the time at which it began, up to the end of the run.
+
+    ``nodes`` has the names of the nodes in the order of their numbers.
+    """
     for began_at, schedule in played:
         faults = _until(schedule, ended_at - began_at)
         if len(faults) > _MAX_LISTED:
@@ -28,6 +32,15 @@ def listing(played: Iterable[tuple[float, FaultSchedule]], ended_at: float) -> I
             else:
                 yield from _packed(f"{_code(fault, has_names=False)}," for fault in faults)
             yield "])"
+            yield from _legend(nodes[: schedule.nodes])
+
+
+def _legend(nodes: Sequence[str]) -> list[str]:
+    """Return the lines that tell the name of each node's number. The default names need no such lines."""
+    if all(name == f"n{number}" for number, name in enumerate(nodes)):
+        return []
+    legend = ", ".join(f"{number}={name}" for number, name in enumerate(nodes))
+    return textwrap.wrap(f"The numbers of the nodes: {legend}", _WIDTH, break_on_hyphens=False)
 
 
 def _until(schedule: FaultSchedule, seconds: float) -> list[ClusterFault]:

@@ -387,6 +387,13 @@ def test_the_options_hold_for_one_session_only(run_pytest: Run) -> None:
 @pytest.mark.slow
 def test_both_ways_to_repeat_a_failure_name_the_native_engine(run_pytest: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RPCNET_ENGINE", "native")  # The test opens no node, so the engine need not be installed.
-    text = said(run_pytest("async def test_it(simulated_cluster):\n    assert False"))
-    assert "The same again: RPCNET_ENGINE=native pytest test_it.py::test_it --rpcnet-seed 0" in text
-    assert "seed=0) with RPCNET_ENGINE=native, in test_it.py::test_it" in text
+    text = said(run_pytest(FAILING, "--rpcnet-seed", "5", "-k", "test_run"))
+    assert "The same again: RPCNET_ENGINE=native pytest test_it.py::test_run --rpcnet-seed 5" in text
+    assert "run(scenario, seed=5) with RPCNET_ENGINE=native, in test_it.py::test_run" in text
+
+
+@pytest.mark.slow
+def test_a_test_with_the_fixture_is_only_told_to_repeat_itself_with_pytest(run_pytest: Run) -> None:
+    text = said(run_pytest("async def test_it(simulated_cluster, rpcnet_seed):\n    assert False"))
+    [command] = set(re.findall(r"The same again: (.*)", text))
+    assert command.endswith("pytest test_it.py::test_it --rpcnet-seed 0")

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
+import logging
 import re
+from collections.abc import AsyncIterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -12,7 +16,9 @@ import trio
 
 import rpcnet
 from rpcnet import testing
+from rpcnet._simulator.traces.faults import FaultsInEffect, hosts_in
 from rpcnet._simulator.traces.summary import MAX_LINES, summary
+from rpcnet.ext.asyncio import Node as AsyncioNode
 from rpcnet.testing import (
     Bounce,
     FaultSchedule,
@@ -115,10 +121,10 @@ def test_calls_about_other_keys_and_numbers_that_agree_by_chance_are_left_out() 
     ]
 
 
-def test_the_last_of_many_equal_answers_with_an_id_has_its_own_line() -> None:
+def test_the_last_of_many_equal_answers_with_an_id_has_its_own_line_and_is_not_counted_again() -> None:
     reads = [call(at, "Store.read()", "'140827'") for at in range(9)]
     assert lines_of("read() returned '140827'", *reads)[3:] == [
-        "* 0.0000 b serves Store.read() for a -> '140827'; 9 times until 8.0000",
+        "* 0.0000 b serves Store.read() for a -> '140827'; 8 times until 7.0000",
         "* 8.0000 b serves Store.read() for a -> '140827'",
     ]
 
@@ -160,10 +166,92 @@ def test_a_trace_that_has_lost_its_beginning_is_summarized() -> None:
     assert "* 2.0000 b serves Shop.order('order-1')" in lines
 
 
-def test_a_trace_of_release_0_10_is_loaded_and_summarized() -> None:
-    trace = Trace.load(Path(__file__).with_name("saved_by_0_10_0.trace.jsonl"))
+@pytest.mark.parametrize("release", ["0_10_0", "0_11_0"])
+def test_a_trace_of_an_earlier_release_is_loaded_and_summarized(release: str) -> None:
+    trace = Trace.load(Path(__file__).with_name(f"saved_by_{release}.trace.jsonl"))
     assert {entry.kind for entry in trace} == {"event", "fault", "call", "log", "message"}
     assert any(line.startswith("*") and "serves Shop.order('order-7')" in line for line in summary(trace, "order-7"))
+
+
+def test_the_faults_in_a_trace_of_release_0_11_are_understood() -> None:
+    trace = Trace.load(Path(__file__).with_name("saved_by_0_11_0.trace.jsonl"))
+    in_effect = FaultsInEffect(hosts_in(trace))
+    for entry in trace:
+        if entry.kind == "fault":
+            in_effect.apply(entry)
+    assert (in_effect.down, in_effect.paused) == ({"shop"}, {"other"})
+    assert in_effect.cut == {("client", "shop"), ("other", "shop"), ("shop", "other")}
+    assert in_effect.held == {("client", "other")}
+    assert "network latency shop <-> other is 0.3 s" in "\n".join(lines_of("order-7", trace))
+
+
+def test_a_repetition_that_another_call_overlaps_is_not_counted_again() -> None:
+    beats = [call(at, "Peer.beat(0)", takes=0.2) for at in range(8)]
+    lines = lines_of("wrong", *beats, call(7.1, "Peer.beat(1)", takes=0.2))
+    assert [line.split()[0] for line in lines[3:]] == ["0.0000", "7.0000", "7.1000"]
+    assert lines[3].endswith("7 times until 6.0000")
+
+
+@pytest.mark.parametrize(
+    ("message", "starred"),
+    [
+        ("assert 3 == 2", []),
+        ("3 jobs are lost", []),
+        ("two leaders in term 3", ["Peer.vote('a, b', [1, 3], 3)", "Peer.store({term: 3})", "INFO wins term 3"]),
+        ("order 3 is lost", ["Peer.ship(3)"]),
+        ("count() returned 3", ["Peer.count()"]),
+        ("the key '3' is lost", ["Peer.get('3')"]),
+    ],
+)
+def test_a_small_number_only_gets_a_star_where_it_has_the_same_name(message: str, starred: list[str]) -> None:
+    parameters = {"Peer.vote": ["who", "log", "term"], "Peer.ship": ["order_id"], "Peer.wait": ["seconds", "term"]}
+    texts = ["vote('a, b', [1, 3], 3)", "store({'term': 3})", "ship(3)", "get('3')", "wait(3, 1)"]
+    stories = [call(1, f"Peer.{text}") for text in texts]
+    stories.append(call(1, "Peer.count()", "3"))
+    stories += [[TraceEntry(1, "a", text, "log")] for text in ("INFO wins term 3", "INFO has 3 peers")]
+    reports = [lines_of(message, story, parameters=parameters) for story in stories]
+    with_stars = [report for report in reports if any(line.startswith("*") for line in report)]
+    assert len(with_stars) == len(starred)
+    assert all(text in "".join(report) for text, report in zip(starred, with_stars, strict=True))
+    assert [report for report in reports if "(* has a value" in "".join(report)] == with_stars
+
+
+def bounces(node: str, times: range) -> list:
+    return [TraceEntry(at + 0.5, node, what) for at in times for what in ("crashes", "starts again")]
+
+
+def test_the_crash_of_a_server_after_its_last_call_with_the_clue_is_shown() -> None:
+    faults = [bounces("bystander", range(40)), [TraceEntry(at + 0.7, "b", "resumes") for at in range(20)]]
+    lines = lines_of("job-1 is lost", call(8, "Queue.add('job-1')"), *faults, bounces("b", range(30, 31)))
+    assert "30.5000 cluster bystander crashes; bystander starts again; b crashes; b starts again" in lines
+
+
+def test_omitted_faults_are_counted_with_what_is_in_effect_after_them() -> None:
+    noise = [TraceEntry(at / 100, "network", f"loss a -> b is {at / 100}") for at in range(1, 50)]
+    faults = [
+        TraceEntry(0.001, "network", "partition ['a'] | ['b', 'c']"),
+        TraceEntry(0.002, "network", "repair all -> b"),
+        TraceEntry(0.003, "network", "hold c -> b"),
+        *(TraceEntry(0.004, node, "is paused") for node in "cd"),
+        TraceEntry(0.005, "d", "crashes"),
+        TraceEntry(50, "network", "repair"),
+    ]
+    lines = lines_of("job-1 is lost", call(1, "Queue.add('job-1')"), noise, faults)
+    assert lines[3] == "... 51 faults are not shown; now down: d; paused: c; cut: a <-> c, b -> a; held: c -> b"
+    assert [line.split()[0] for line in lines[4:9]] == ["0.4600", "0.4700", "0.4800", "0.4900", "*"]
+    assert lines[-1] == "... 1 fault is not shown"
+
+
+def test_no_fault_is_said_to_be_in_effect_if_the_trace_has_lost_faults() -> None:
+    gap = [TraceEntry(0, "trace", "2 events and faults up to here are not kept", "gap")]
+    lines = lines_of("job-1 is lost", gap, bounces("c", range(6)), call(9, "Queue.add('job-1')"))
+    assert lines[3] == "... 4 faults are not shown"
+
+
+def test_an_event_loses_its_details_but_a_similar_line_of_the_log_does_not() -> None:
+    event = TraceEntry(1, "a", "NodeFailed b boot=1 inc=0 failed", "event")
+    log = TraceEntry(2, "a", "INFO sees boot=1 inc=0 failed", "log")
+    assert lines_of("wrong", [event, log])[1:] == ["1.0000 a NodeFailed b", f"2.0000 a {log.what}"]
 
 
 # --- whole runs
@@ -241,3 +329,174 @@ def test_the_report_of_a_history_ends_at_its_violation() -> None:
     assert re.search(r"Calls until 3\.\d+:\n +4  calls of Store.read\(number\)", report)
     assert "returns 'stale' from Store.read(3)" in report
     assert "Store.read(4)" not in report
+
+
+def test_a_legend_has_the_names_of_the_numbers_in_the_faults() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        for name in ("queue", "worker-1", "client"):
+            await cluster.spawn(trio.sleep_forever, name=name)
+        await cluster.play(FaultSchedule(2, [Pause(1, 1, 1)]))
+        raise AssertionError
+
+    assert "])\nThe numbers of the nodes: 0=queue, 1=worker-1\n" in report_of(scenario)
+
+
+@pytest.mark.parametrize(
+    ("root_level", "name", "own_level", "hint"),
+    [
+        (logging.WARNING, "shop.orders", logging.NOTSET, "INFO"),
+        (logging.INFO, "shop.orders", logging.NOTSET, "DEBUG"),
+        (logging.DEBUG, "shop.orders", logging.NOTSET, None),
+        (logging.WARNING, "shop.orders", logging.ERROR, None),  # The option would not help.
+        (logging.WARNING, "quic", logging.NOTSET, None),
+    ],
+)
+def test_the_report_tells_how_to_see_dropped_log_records(
+    root_level: int, name: str, own_level: int, hint: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(_: SimulatedCluster) -> None:
+        logging.getLogger(name).info("decides")
+        logging.getLogger(name).debug("thinks")
+        raise AssertionError
+
+    caplog.set_level(own_level, name)
+    caplog.set_level(root_level)
+    assert re.findall(r"--log-level=(\w+)", report_of(scenario)) == ([hint] if hint else [])
+
+
+@rpcnet.service
+class Feed:
+    @rpcnet.rpc
+    async def follow(self) -> AsyncIterator[int]:
+        for number in itertools.count():
+            yield number
+            await trio.sleep(0.1)
+
+    @rpcnet.rpc
+    async def wait(self) -> None:
+        await trio.sleep_forever()
+
+
+async def serve_feed() -> None:
+    async with rpcnet.Node("feed", services=[Feed()]):
+        await trio.sleep_forever()
+
+
+async def follow(client) -> None:
+    stub = client.stub(Feed, wait_for_worker=2)
+    with trio.move_on_after(0.5):  # This cancellation comes before the failure, so it counts.
+        await stub.wait()
+    async with stub.follow() as numbers:
+        async for _ in numbers:
+            pass
+
+
+async def fail_inside_the_block(opening) -> None:
+    async with opening() as client, trio.open_nursery() as nursery:
+        nursery.start_soon(follow, client)
+        await trio.sleep(1)
+        raise AssertionError
+
+
+async def fail_beside_the_block(opening) -> None:
+    async def open_and_follow() -> None:
+        async with opening() as client:
+            await follow(client)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(open_and_follow)
+        await trio.sleep(1)
+        raise AssertionError
+
+
+def open_node() -> rpcnet.Node:
+    return rpcnet.Node("client", seeds=["feed:7946"])
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("opening", [open_node, partial(rpcnet.connect_cluster, ["feed:7946"])], ids=["node", "client"])
+@pytest.mark.parametrize("is_program", [True, False])
+@pytest.mark.parametrize("fail", [fail_inside_the_block, fail_beside_the_block])
+def test_a_stream_that_the_failure_has_cancelled_does_not_count_as_failed(fail, opening, *, is_program: bool) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.spawn(serve_feed, name="feed")
+        await cluster.converged()
+        if is_program:
+            await cluster.spawn(fail, opening, name="client")
+            await trio.sleep_forever()
+        await fail(opening)
+
+    report = report_of(scenario, Exception, strict=True)
+    assert "call  of Feed.wait(), 1 failed\n" in report
+    assert "call  of Feed.follow()\n" in report
+    assert "NodeLeft" not in report
+
+
+async def fail_in_trio() -> None:
+    async with open_node():
+        await trio.sleep_until(3)
+        raise AssertionError("wrong")
+
+
+async def fail_in_asyncio() -> None:
+    async with AsyncioNode("client", seeds=["feed:7946"]):
+        await asyncio.sleep(3 - asyncio.get_running_loop().time())
+        raise AssertionError("wrong")
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("program", [fail_in_trio, fail_in_asyncio])
+def test_an_exception_has_the_time_at_which_it_was_raised_and_not_that_of_the_end_of_its_node(
+    program, tmp_path: Path
+) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.spawn(serve_feed, name="feed")
+        await cluster.converged()
+        await cluster.spawn(program, name="client", asyncio=program is fail_in_asyncio)
+        await trio.sleep_forever()
+
+    last_line = report_of(scenario, trace_dir=tmp_path).splitlines()[-1]
+    assert " ".join(last_line.split()) == "3.0000 client raises AssertionError: wrong, in its program"
+    trace = Trace.load(next(tmp_path.iterdir()))  # This checks the order of time.
+    times = {entry.word: entry.at for entry in trace if entry.node == "client"}
+    assert times["raises"] == pytest.approx(3)
+    assert times["exits"] > 3.001
+
+
+@pytest.mark.medium
+def test_an_exception_object_does_not_keep_its_time_from_an_earlier_run() -> None:
+    error = AssertionError("wrong")
+
+    async def program(seconds: float) -> None:
+        async with rpcnet.Server([Feed()]):
+            await trio.sleep(seconds)
+            raise error
+
+    async def scenario(seconds: float, cluster: SimulatedCluster) -> None:
+        await cluster.spawn(program, seconds)
+        await trio.sleep_forever()
+
+    for seconds in (1, 2):
+        assert re.search(rf"{seconds}\.0000 +n0 +raises", report_of(partial(scenario, seconds)))
+
+
+@pytest.mark.medium
+def test_a_crashed_process_gets_no_entries_when_its_connections_are_freed() -> None:
+    async def wait() -> None:
+        async with AsyncioNode("client", seeds=["feed:7946"]) as node:
+            with suppress(rpcnet.RpcNetError):
+                await node.stub(Feed, wait_for_worker=2).wait()
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.spawn(serve_feed, name="feed")
+        client = await cluster.spawn(wait, name="client", asyncio=True)
+        bystander = await cluster.spawn(trio.sleep_forever)
+        await trio.sleep(3)
+        await cluster.crash(client)
+        for _ in range(12):
+            await trio.sleep(0.01)
+            await cluster.bounce(bystander)
+
+    trace = run(scenario)
+    assert any(entry.what == "serves Feed.wait()" for entry in trace)
+    assert [entry.what for entry in trace if entry.node == "client"][-1] == "crashes"

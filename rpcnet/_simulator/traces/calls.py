@@ -20,11 +20,12 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Hashable, Iterable, Sequence
+from collections.abc import Collection, Container, Hashable, Iterable, Sequence
 from functools import cached_property
 
 import attrs
 
+from .faults import ENDS_OF_PROCESS
 from .trace import TraceEntry
 
 _CALL = re.compile(r"([\w.-]+)\((.*)\)(?:, attempt \d+)?(?: at (\S+))?$")
@@ -32,7 +33,6 @@ _CALL = re.compile(r"([\w.-]+)\((.*)\)(?:, attempt \d+)?(?: at (\S+))?$")
 _NOTABLE_SECONDS = 0.05
 """A line mentions the time on the way, or in the handler, if it is at least this long."""
 _RARE = 0.25
-_ENDS_OF_PROCESS = ("crashes", "is killed", "exits")
 UNFINISHED = "unfinished"
 """The outcome of a handler that was still running when its process or the run ended."""
 
@@ -132,8 +132,11 @@ class TracedCall:
         ends = self.indices("calls", "fails")
         return bool(self.starts and ends) and self.steps[ends[-1]].word == "fails" and ends[-1] < self.starts[-1]
 
-    def remarks(self) -> list[str]:
-        """Return what the line of the call says besides its arguments and its outcome."""
+    def remarks(self, shown: Container[int]) -> list[str]:
+        """Return what the line of the call says besides its arguments and its outcome.
+
+        ``shown`` has the indices of all lines of the report. A repetition with a line of its own is not counted again.
+        """
         remarks = []
         sent_at = self.steps[self.sent].at
         if self.at - sent_at >= _NOTABLE_SECONDS:
@@ -154,11 +157,18 @@ class TracedCall:
             remarks.append(f"{self.caller} gets {self.failure} at {answer.at:.4f}")
         elif end is not None and answer.at - end.at >= _NOTABLE_SECONDS:
             remarks.append(f"{self.caller} gets it at {answer.at:.4f}")
-        if self.repetitions:
-            times = f"{len(self.repetitions) + 1} times until {self.repetitions[-1].at:.4f}"
+        if repetitions := [call for call in self.repetitions if call.index not in shown]:
+            times = f"{len(repetitions) + 1} times until {repetitions[-1].at:.4f}"
             # The repetitions are equal in their values, but not in the times that the other remarks give.
             remarks.append(f"the first of {times}" if remarks else times)
         return remarks
+
+
+def is_cancellation(entry: TraceEntry) -> bool:
+    """Return whether an entry says that a caller has given a call up, or that a handler was cancelled."""
+    if entry.kind != "call":
+        return False
+    return entry.word == "cancels" or entry.what.endswith(": CallCancelled: the caller gave up")
 
 
 def traced_calls(entries: Sequence[TraceEntry]) -> list[TracedCall]:
@@ -166,7 +176,7 @@ def traced_calls(entries: Sequence[TraceEntry]) -> list[TracedCall]:
     calls: dict[int, TracedCall] = {}
     running: dict[str, dict[TracedCall, None]] = {}  # The calls whose handlers run, by node.
     for index, entry in enumerate(entries):
-        if entry.kind == "fault" and entry.what in _ENDS_OF_PROCESS:
+        if entry.kind == "fault" and entry.what in ENDS_OF_PROCESS:
             running.pop(entry.node, None)
         if entry.kind != "call":
             continue

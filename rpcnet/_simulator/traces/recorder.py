@@ -26,6 +26,7 @@ The rules of this file:
 from __future__ import annotations
 
 import math
+from bisect import insort
 from collections import deque
 from collections.abc import Iterator
 from heapq import merge
@@ -47,6 +48,13 @@ _NoteRecord = tuple[int, float, str, str, EntryKind, int]
 """A note or a detail: its sequence number, followed by the first fields of ``TraceEntry``."""
 _MessageRecord = tuple[int, float, str, Address, Address, int, str, str, int]
 """A message: sequence number, time, fate, source, destination, size, purpose, reason, and number of the datagram."""
+
+
+class Moment(NamedTuple):
+    """A place in the trace that is reserved for a note; see :meth:`Recorder.reserve`."""
+
+    sequence: int
+    at: float
 
 
 class _Gap(NamedTuple):
@@ -92,6 +100,10 @@ class Recorder:
         """Whether messages are recorded."""
         self.ended_at: float | None = None
         """The virtual time at which the scenario ended; None if it has not."""
+        self.raised_at: float | None = None
+        """The virtual time at which the error that fails the run was raised; None if that is unknown."""
+        self.dropped_log_level = 0
+        """The highest level of a record that the application has not logged because of the log level; 0 if none."""
         self._shows_after = math.inf
         """The trace that the test sees includes the messages after this sequence number. It is infinite, for no
         messages, until :meth:`show_messages` is called."""
@@ -137,6 +149,18 @@ class Recorder:
         """Record an event or a fault."""
         self._count += 1
         self._notes.append((self._count, at, node, what, kind, cause))
+        if len(self._notes) > self._max:
+            self._drop("events and faults", self._notes)
+
+    def reserve(self, at: float) -> Moment:
+        """Reserve the present place in the trace, for something that may only turn out to be worth a note later."""
+        self._count += 1
+        return Moment(self._count, at)
+
+    def note_earlier(self, moment: Moment, node: str, what: str, kind: EntryKind, cause: int) -> None:
+        """Record a note at a place from :meth:`reserve`."""
+        insort(self._notes, (*moment, node, what, kind, cause), key=lambda record: record[0])
+        self._cached_trace = None
         if len(self._notes) > self._max:
             self._drop("events and faults", self._notes)
 

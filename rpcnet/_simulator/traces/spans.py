@@ -14,18 +14,14 @@ Attempts and handlers are both called *spans*.
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Iterable, Iterator
-from itertools import chain, product
+from itertools import chain
 
 import attrs
 
+from .faults import FaultsInEffect
 from .trace import TraceEntry
 
-_NAME = re.compile(r"[^\s,'\[\]]+")
-"""The name of a node in a list such as ``['n0', 'n1']`` or ``n0, n1``."""
-_SIDES = re.compile(r" (\||<->|->) ")
-"""The sign between the two sides of a partition. Only ``->`` means a single direction."""
 _OUTCOMES = {"gets": "result", "returns": "result", "fails": "error", "answers": "error", "cancels": "error"}
 """The outcome of a span, by the first word of the entry that ends it."""
 
@@ -93,8 +89,8 @@ def call_spans(entries: Iterable[TraceEntry]) -> list[CallSpan]:
 
 def cuts(faults: Iterable[TraceEntry], nodes: list[str]) -> Iterator[tuple[float, float, str, list[str]]]:
     """Yield each period in which a node cannot reach some other nodes, as (start, end, node, the other nodes)."""
-    blocked: set[tuple[str, str]] = set()  # The links that are cut now, as (source, destination).
-    since = 0.0  # The time of the latest change of `blocked`.
+    in_effect = FaultsInEffect(nodes)
+    since = 0.0  # The time of the latest change of the cuts.
     final_repair = TraceEntry(math.inf, "network", "repair")  # This ends the partitions that were never repaired.
     for fault in (*faults, final_repair):
         if fault.node != "network" or fault.word not in ("partition", "repair"):
@@ -102,36 +98,8 @@ def cuts(faults: Iterable[TraceEntry], nodes: list[str]) -> Iterator[tuple[float
         # Yield the period that ends with this fault, and then apply the fault.
         if fault.at > since:
             for node in nodes:
-                unreachable = [peer for peer in nodes if peer != node and (node, peer) in blocked]
+                unreachable = [peer for peer in nodes if peer != node and (node, peer) in in_effect.cut]
                 if unreachable:
                     yield since, fault.at, node, unreachable
         since = fault.at
-        _first_word, _, sides = fault.what.partition(" ")
-        links = _links(sides, nodes)
-        if fault.word == "partition":
-            blocked |= links
-        else:
-            blocked -= links
-
-
-def _links(text: str, nodes: list[str]) -> set[tuple[str, str]]:
-    """Return the links that a partition or a repair affects, as pairs of source and destination.
-
-    The text is like ``['n0'] | ['n1', 'n2']`` or ``n0 -> all``. It is empty for a repair of all links.
-    """
-    parts = _SIDES.split(text)
-    if len(parts) == 1:
-        parts += ["|", ""]  # With only one side, the other side is empty, which means all nodes.
-    left, sign, right = parts[:3]
-    sources = _names_in(left, nodes)
-    destinations = _names_in(right, nodes)
-    links = set(product(sources, destinations))
-    if sign != "->":
-        links.update(product(destinations, sources))
-    return links
-
-
-def _names_in(side: str, all_nodes: list[str]) -> list[str]:
-    """Return the nodes on one side of a partition. An empty side, or the word "all", means all nodes."""
-    names = _NAME.findall(side)
-    return all_nodes if not names or "all" in names else names
+        in_effect.apply(fault)

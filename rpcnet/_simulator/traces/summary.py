@@ -10,7 +10,8 @@ They are found in three stages:
    All methods get the same share. So the calls of a rare method, such as votes, reach far back, and heartbeats do not.
 
 ``summary`` lists these priorities. Each has a quota of lines, so that a flood of one kind does not hide the others.
-Nothing here knows any protocol. ``calls.py`` joins the entries of a call into one line.
+Nothing here knows any protocol. ``clues.py`` finds the clues, and ``calls.py`` joins the entries of a call into one
+line. Wherever faults are left out, an additional line says so, because the reader would take a repaired link for cut.
 """
 
 from __future__ import annotations
@@ -21,16 +22,19 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, 
 from itertools import chain, islice, zip_longest
 from typing import TypeAlias, TypeVar
 
-from .calls import UNFINISHED, TracedCall, folded, traced_calls
-from .summary_lines import WORD, Line, call_line, entry_line, fault_lines, is_id, method_lines
+from .calls import UNFINISHED, TracedCall, folded, is_cancellation, traced_calls
+from .clues import Clues, contains, is_id
+from .faults import ENDS_OF_PROCESS, FaultsInEffect, hosts_in, simultaneous_faults
+from .summary_lines import call_line, entry_line, fault_line, method_lines, omission_line
 from .trace import TraceEntry
 
 T = TypeVar("T")
+Line: TypeAlias = Callable[[], str]
+"""Returns the text of a line. Most candidates for a line are never chosen, so they are formatted late."""
 Lines: TypeAlias = dict[int, Line]
 """Lines of the report, by the index of the entry at whose place each line is shown."""
 
 MAX_LINES = 60
-_MAX_CLUES = 6
 _MAX_MENTIONS = 16
 """A number that occurs in more calls than this is not rare."""
 _MAX_OVERTAKEN = 16
@@ -51,6 +55,7 @@ def summary(
     *,
     parameters: Mapping[str, Sequence[str]] | None = None,
     failed_at: float | None = None,
+    raised_at: float | None = None,
 ) -> list[str]:
     """Return a line for each method, a heading, and at most ``MAX_LINES`` lines of the trace; empty if there are none.
 
@@ -59,13 +64,16 @@ def summary(
         message: the message of the error.
         parameters: the names of the parameters of each method.
         failed_at: the time at which the invariant was broken, if that is known to be before the end of the run.
+        raised_at: the time at which the error was raised, if that is known.
     """
+    parameters = parameters or {}
     entries = [entry for entry in trace if entry.message is None]  # Datagrams are never shown.
-    story = _Story(entries, message, failed_at)
+    story = _Story(_without_cleanup(entries, raised_at), message, failed_at)
     story.take(_MAX_STEPS + 1, story.exception())
     story.with_clues |= story.take(12, story.races())
     story.with_clues |= story.take(22, story.mentions())
     story.set_anchors()
+    story.take(4, story.faults_of_servers())
     story.take(12, story.faults_between_lines())
     story.take(4, story.faults())
     story.take(8, story.unusual_calls())
@@ -78,9 +86,10 @@ def summary(
     if not story.chosen:
         return []
     until = "" if failed_at is None else f" until {failed_at:.4f}"
-    legend = " (* has a value from the error)" if story.with_clues else ""
+    starred = story.starred(parameters)
+    legend = " (* has a value from the error)" if starred else ""
     heading = f"Selected from the trace{until}{legend}:"
-    return [*method_lines(story.all_calls, parameters or {}, until), heading, *story.lines()]
+    return [*method_lines(story.all_calls, parameters, until), heading, *story.lines(starred)]
 
 
 class _Story:
@@ -96,10 +105,9 @@ class _Story:
         entries = self._entries = entries[:n_relevant]
         self._calls = folded(self.all_calls, entries)
         self._log = [index for index, entry in enumerate(entries) if entry.kind == "log"]
-        self._faults = fault_lines(entries)
-        self._clues = _clues(message, {entry.node for entry in entries})
-        self._ids = [clue for clue in self._clues if is_id(clue)]
-        self._calls_by_clue = {clue: self._calls_with(clue) for clue in self._clues}
+        self._faults = simultaneous_faults(entries)
+        self._clues = Clues(message, {entry.node for entry in entries})
+        self._calls_by_clue = {clue: self._calls_with(clue) for clue in self._clues.words}
         n_calls = Counter(call.method for call in self.all_calls)
         most_calls = max(n_calls.values(), default=0)
         self._rare_methods = {method for method, count in n_calls.items() if 2 * count <= most_calls}
@@ -117,15 +125,43 @@ class _Story:
                 self.chosen |= lines
         return self.chosen.keys() - before
 
-    def lines(self) -> Iterator[str]:
-        """Yield the chosen lines in the order of time."""
-        marked = self.with_clues.union(call.index for calls in self._calls_by_clue.values() for call in calls)
-        for index in sorted(self.chosen):
-            text = self.chosen[index]()
-            yield f"*{text.removeprefix(' ')}" if index in marked else text
+    def starred(self, parameters: Mapping[str, Sequence[str]]) -> set[int]:
+        """Return the indices of the chosen lines that have a value from the error."""
+        starred = {index for index in self._log if index in self.with_clues and self._is_about_clue(index)}
+        for call in chain.from_iterable(self._calls_by_clue.values()):
+            indices = self.with_clues.intersection(call.steps) | (self.chosen.keys() & {call.index})
+            if indices and self._clues.is_about_call(call, parameters.get(call.method, ())):
+                starred |= indices
+        return starred
+
+    def _is_about_clue(self, index: int) -> bool:
+        return self._clues.is_about_text(self._entries[index].what)
+
+    def lines(self, starred: Collection[int]) -> Iterator[str]:
+        """Yield the chosen lines in the order of time, and a line for each series of faults that are not chosen."""
+        in_effect = FaultsInEffect(hosts_in(self._entries))
+        has_lost_faults = any(entry.kind == "gap" and "faults" in entry.what for entry in self._entries)
+        n_omitted = 0
+        for index in sorted(self.chosen.keys() | self._faults.keys()):
+            faults = self._faults.get(index, [])
+            if index in self.chosen:
+                if n_omitted:
+                    yield omission_line(n_omitted, None if has_lost_faults else in_effect)
+                    n_omitted = 0
+                text = self.chosen[index]()
+                yield f"*{text.removeprefix(' ')}" if index in starred else text
+            else:
+                n_omitted += len(faults)
+            for fault in faults:
+                in_effect.apply(fault)
+        if n_omitted:
+            yield omission_line(n_omitted, None)
 
     def _entry(self, index: int) -> Lines:
-        return {index: lambda: entry_line(self._entries[index], self._clues)}
+        return {index: lambda: entry_line(self._entries[index], self._clues.words)}
+
+    def _fault(self, index: int) -> Lines:
+        return {index: lambda: fault_line(self._faults[index])}
 
     def _steps(self, call: TracedCall) -> Lines:
         """Return the lines that show a call step by step. Among too many steps, those of the handlers come first."""
@@ -134,7 +170,9 @@ class _Story:
         return {index: self._entry(index)[index] for index in islice(relevant, _MAX_STEPS)}
 
     def _call(self, call: TracedCall) -> Lines:
-        return {call.index: lambda: call_line(call, self._clues)} if call.fits_one_line else self._steps(call)
+        if call.fits_one_line:
+            return {call.index: lambda: call_line(call, self._clues.words, self.chosen)}
+        return self._steps(call)
 
     # --- stage 1: the failure and its clues
 
@@ -149,7 +187,7 @@ class _Story:
 
     def _calls_with(self, clue: str) -> list[TracedCall]:
         """Return the calls whose arguments or outcome contain a clue."""
-        calls = [call for call in self._calls if _contains(call.values, clue)]
+        calls = [call for call in self._calls if contains(call.values, clue)]
         if is_id(clue):
             # The last repetition gets its own line, because the same answer may have become stale by then.
             last_repetitions = [call.repetitions[-1] for call in calls if call.repetitions]
@@ -157,7 +195,7 @@ class _Story:
         # A small number counts as a first argument, or else beside an id, or else if it is rare.
         if as_first_argument := [call for call in calls if call.first_argument == clue]:
             return as_first_argument
-        if beside_id := [call for call in calls if any(_contains(call.values, word) for word in self._ids)]:
+        if beside_id := [call for call in calls if any(contains(call.values, word) for word in self._clues.ids)]:
             return beside_id
         return calls if len(calls) <= _MAX_MENTIONS else []
 
@@ -182,12 +220,12 @@ class _Story:
 
     def mentions(self) -> Iterator[Lines]:
         """Yield the calls and the lines of the log that contain a clue. All clues get the same share."""
-        return _interleaved(self._mentions_of(clue) for clue in self._clues)
+        return _interleaved(self._mentions_of(clue) for clue in self._clues.words)
 
     def _mentions_of(self, clue: str) -> Iterator[Lines]:
         """Yield the lines with one clue: for each method and server the first and the last, and then those between."""
         calls = self._calls_by_clue[clue]
-        log = [index for index in self._log if _contains(self._entries[index].what, clue)]
+        log = [index for index in self._log if contains(self._entries[index].what, clue)]
         log = [index for index in log if self._entries[index].word != "raises"]
         if len(calls) == 1 and is_id(clue):
             return chain([self._steps(calls[0])], map(self._entry, _from_both_ends(log)))
@@ -217,8 +255,26 @@ class _Story:
         return call.method in self._rare_methods or call.at >= self._anchors[0] - _LEAD_IN
 
     def faults(self) -> Iterator[Lines]:
+        return map(self._fault, sorted(self._faults, key=self._distance))
+
+    def faults_of_servers(self) -> Iterator[Lines]:
+        """Yield the faults that have hit a host after it has served a call with a clue, and first its ends.
+
+        Such a fault may have lost what the call has stored, even if no later call mentions the clue.
+        """
+        first_served: dict[str, int] = {}
+        for index in sorted(self.with_clues):
+            if self._entries[index].kind == "call" and self._entries[index].word in ("serves", "runs"):
+                first_served.setdefault(self._entries[index].node, index)
+        ends = []
+        other_faults = []
         for index in sorted(self._faults, key=self._distance):
-            yield {index: self._faults[index]}
+            hits = [fault for fault in self._faults[index] if first_served.get(fault.node, index) < index]
+            if any(fault.what in ENDS_OF_PROCESS for fault in hits):
+                ends.append(index)
+            elif hits:
+                other_faults.append(index)
+        return map(self._fault, [*ends, *other_faults])
 
     def faults_between_lines(self) -> Iterator[Lines]:
         """Yield the faults during the period that the lines so far cover, because a gap in them would mislead."""
@@ -243,8 +299,8 @@ class _Story:
         """Yield the calls that are not shown yet, one of each method in turn. Calls without a handler come last."""
         calls = [call for call in self._calls if call.index not in self.chosen and self._may_matter(call)]
         # If an id is the first argument of a method, the other calls of that method are about other keys or orders.
-        keyed_methods = {call.method for call in self._calls if call.first_argument in self._ids}
-        calls = [call for call in calls if call.method not in keyed_methods or call.first_argument in self._ids]
+        keyed_methods = {call.method for call in self._calls if call.first_argument in self._clues.ids}
+        calls = [call for call in calls if call.method not in keyed_methods or call.first_argument in self._clues.ids]
         calls.sort(key=lambda call: (not call.starts, self._distance(call.index)))
         return map(self._call, _interleaved(_grouped(calls, lambda call: call.method)))
 
@@ -255,6 +311,15 @@ class _Story:
             if entry.kind == "event" and entry.word in _TELLING_EVENTS:
                 first_reports.setdefault(entry.what, index)
         return map(self._entry, sorted(first_reports.values(), key=self._distance))
+
+
+def _without_cleanup(entries: Sequence[TraceEntry], raised_at: float | None) -> Sequence[TraceEntry]:
+    """Leave out what the error itself has caused: the calls that it has cancelled, and all that has happened later."""
+    if raised_at is None:
+        return entries
+    return [
+        entry for entry in entries if entry.at < raised_at or (entry.at == raised_at and not is_cancellation(entry))
+    ]
 
 
 def _count_until_failure(entries: Sequence[TraceEntry], failed_at: float | None) -> int:
@@ -268,18 +333,6 @@ def _count_until_failure(entries: Sequence[TraceEntry], failed_at: float | None)
         if entries[index].word == "raises":
             return index + 1
     return len(entries)
-
-
-def _clues(message: str, nodes: Collection[str]) -> list[str]:
-    """Return the words in the first line of a message that look like data: they are quoted, or not only letters."""
-    first_line = message.partition("\n")[0]
-    words = dict.fromkeys(WORD.findall(first_line))
-    clues = [word for word in words if word not in nodes and (not word.isalpha() or f"'{word}'" in first_line)]
-    return clues[:_MAX_CLUES]
-
-
-def _contains(text: str, clue: str) -> bool:
-    return clue in text and clue in WORD.findall(text)  # The first test is much faster.
 
 
 def _oddity(call: TracedCall) -> str:

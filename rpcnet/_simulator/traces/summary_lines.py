@@ -4,45 +4,36 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import partial
+from collections.abc import Collection, Container, Mapping, Sequence
 from itertools import groupby, permutations
-from typing import TypeAlias
 
 import attrs
 
 from .calls import TracedCall
+from .clues import WORD, is_id
+from .faults import FaultsInEffect, Link, LinkChange
 from .trace import TraceEntry
 
-Line: TypeAlias = Callable[[], str]
-"""Returns the text of a line. Most candidates for a line are never chosen, so they are formatted late."""
-
-WORD = re.compile(r"\w+(?:[-/.]\w+)*")
 _MAX_ENTRY = 200
 _MAX_ARGUMENTS = 150
 _MAX_OUTCOME = 90
 _MAX_METHODS = 10
-_MAX_SMALL_DIGITS = 3
-_NOISE = re.compile(r" boot=\d+ inc=\d+ \w+")
-"""The part of a membership event that the summary leaves out."""
+_EVENT_WORDS = 2
+"""The summary shows the class of a membership event and its node, but not the boot id, incarnation and state."""
 _QUOTED_FIELD = re.compile(r"(?<=[{ ])'([A-Za-z_]+)': ")
-_LATENCY = re.compile(r"Latency\(median=([^,]+),[^)]*\)")
-_LINK = re.compile(r"(\w+) (\S+) -> (\S+)((?: is .*)?)")
-"""A fault of one link: the operation, the source, the destination, and the new value if there is one."""
-
-
-def is_id(clue: str) -> bool:
-    """Return whether a clue identifies something by itself. A small number does not, because it may agree by chance."""
-    return not clue.isdigit() or len(clue) > _MAX_SMALL_DIGITS
+"""The name of a field in the repr of a value, which needs no quotes."""
 
 
 def entry_line(entry: TraceEntry, clues: Collection[str]) -> str:
     """Return the line of one entry."""
-    return str(attrs.evolve(entry, what=_shortened(_NOISE.sub("", entry.what), _MAX_ENTRY, clues)))
+    text = entry.what
+    if entry.kind == "event":
+        text = " ".join(text.split()[:_EVENT_WORDS])
+    return str(attrs.evolve(entry, what=_shortened(text, _MAX_ENTRY, clues)))
 
 
-def call_line(call: TracedCall, clues: Collection[str]) -> str:
-    """Return the line that shows a whole call."""
+def call_line(call: TracedCall, clues: Collection[str], shown: Container[int]) -> str:
+    """Return the line that shows a whole call. ``shown`` has the indices of all lines of the report."""
     entry = call.steps[call.index]
     text = f"{call.method}({_shortened(call.arguments, _MAX_ARGUMENTS, clues)})"
     if call.starts:
@@ -50,7 +41,7 @@ def call_line(call: TracedCall, clues: Collection[str]) -> str:
         text = f"{entry.word} {text}{caller} -> {_shortened(call.outcome, _MAX_OUTCOME, clues)}"
     else:
         text = f"calls {text} at {call.destination or 'no worker'}"
-    return str(attrs.evolve(entry, what="; ".join([text, *call.remarks()])))
+    return str(attrs.evolve(entry, what="; ".join([text, *call.remarks(shown)])))
 
 
 def method_lines(calls: Sequence[TracedCall], parameters: Mapping[str, Sequence[str]], until: str) -> list[str]:
@@ -67,40 +58,72 @@ def method_lines(calls: Sequence[TracedCall], parameters: Mapping[str, Sequence[
     return [f"Calls{until}:", *lines] if lines else []
 
 
-def fault_lines(entries: Sequence[TraceEntry]) -> dict[int, Line]:
-    """Return one line for all faults of each instant, by the index of the first of these faults."""
-    indices = [index for index, entry in enumerate(entries) if entry.kind == "fault"]
-    lines: dict[int, Line] = {}
-    for _, group in groupby(indices, key=lambda index: round(entries[index].at, 6)):
-        simultaneous = list(group)
-        lines[simultaneous[0]] = partial(_fault_line, [entries[index] for index in simultaneous])
-    return lines
-
-
-def _fault_line(faults: Sequence[TraceEntry]) -> str:
+def fault_line(faults: Sequence[TraceEntry]) -> str:
     """Join simultaneous faults, as in ``a crashes; b crashes``. Links with the same change are listed together."""
     first = faults[0]
     has_one_node = all(fault.node == first.node for fault in faults)
-    parts: list[tuple[str, str, list[tuple[str, str]]]] = []  # The text before the links, after them, and the links.
-    for fault in faults:
-        link = _LINK.fullmatch(fault.what) if fault.node == "network" else None
-        if link is None:
-            is_named = has_one_node or fault.node == "network"
-            parts.append((fault.what if is_named else f"{fault.node} {fault.what}", "", []))
-        elif parts and parts[-1][2] and parts[-1][:2] == (link[1], link[4]):
-            parts[-1][2].append((link[2], link[3]))
-        else:
-            parts.append((link[1], link[4], [(link[2], link[3])]))
-    what = "; ".join(f"{before} {_links(links)}{after}" if links else before for before, after, links in parts)
-    what = _LATENCY.sub(r"\1 s", what)
-    return entry_line(TraceEntry(first.at, first.node if has_one_node else "cluster", what), ())
+    parts = []
+    for shared_change, group in groupby(faults, key=_change_of_one_link):
+        if shared_change is None:
+            parts += [_fault_text(fault, needs_node=not has_one_node) for fault in group]
+            continue
+        operation, value = shared_change
+        changes = filter(None, map(LinkChange.of, group))
+        links = [change.sole_link for change in changes if change.sole_link]
+        parts.append(f"{operation} {_links(links)}{_new_value(value)}")
+    return entry_line(TraceEntry(first.at, first.node if has_one_node else "cluster", "; ".join(parts)), ())
 
 
-def _links(links: Sequence[tuple[str, str]]) -> str:
+def omission_line(n_faults: int, in_effect: FaultsInEffect | None) -> str:
+    """Return the line that stands for faults which are not shown. It lists the faults that are in effect after them."""
+    text = "1 fault is not shown" if n_faults == 1 else f"{n_faults} faults are not shown"
+    if in_effect is not None:
+        states = {
+            "down": ", ".join(sorted(in_effect.down)),
+            "paused": ", ".join(sorted(in_effect.paused)),
+            "cut": _links(sorted(in_effect.cut)),
+            "held": _links(sorted(in_effect.held)),
+        }
+        listed = "; ".join(f"{state}: {which}" for state, which in states.items() if which)
+        text += f"; now {listed or 'nothing is down, paused or cut'}"
+    return f"{'...':>10}  {'':12} {_shortened(text, _MAX_ENTRY, ())}"
+
+
+def _change_of_one_link(fault: TraceEntry) -> tuple[str, str] | None:
+    """Return the operation and the new value if a fault changes exactly one link, and otherwise None."""
+    change = LinkChange.of(fault)
+    if change is None or change.sole_link is None:
+        return None
+    return change.operation, change.value
+
+
+def _fault_text(fault: TraceEntry, *, needs_node: bool) -> str:
+    change = LinkChange.of(fault)
+    if change is not None and change.value:
+        return fault.what.removesuffix(f" is {change.value}") + _new_value(change.value)
+    return f"{fault.node} {fault.what}" if needs_node and fault.node != "network" else fault.what
+
+
+def _new_value(value: str) -> str:
+    """Return the end of the text of a change. Of a ``Latency``, only the median is worth its room."""
+    first_field = value.partition(",")[0]
+    if first_field.startswith("Latency(median="):
+        return f" is {first_field.removeprefix('Latency(median=')} s"
+    return f" is {value}" if value else ""
+
+
+def _links(links: Sequence[Link]) -> str:
     nodes = sorted({node for link in links for node in link})
-    if set(links) == set(permutations(nodes, 2)):
+    if links and set(links) == set(permutations(nodes, 2)):
         return f"between {', '.join(nodes)}"
-    return ", ".join(f"{source} -> {destination}" for source, destination in links)
+    texts = []
+    unlisted = dict.fromkeys(links)
+    for source, destination in links:
+        if (source, destination) in unlisted:
+            has_reverse = (destination, source) in unlisted
+            unlisted.pop((destination, source), None)
+            texts.append(f"{source} {'<->' if has_reverse else '->'} {destination}")
+    return ", ".join(texts)
 
 
 def _shortened(text: str, most: int, clues: Collection[str]) -> str:

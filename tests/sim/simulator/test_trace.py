@@ -7,6 +7,7 @@ import json
 import pickle
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -252,6 +253,14 @@ def test_the_error_explains_how_to_repeat_the_run(
         run(failing, seed=11)
     [note] = caught.value.__notes__
     assert note == f"Seed 11. The same again: rpcnet.testing.run(failing, seed=11), in {request.node.nodeid}"
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("scenario", "options"), [(partial(failing), {}), (failing, {"strict": True})])
+def test_the_error_suggests_no_call_that_would_fail_or_give_another_run(scenario: Any, options: Any) -> None:
+    with pytest.raises(KeyError) as caught:
+        run(scenario, seed=11, **options)
+    assert "The same again: pass seed=11 to the same call of rpcnet.testing.run" in caught.value.__notes__[0]
 
 
 @pytest.mark.slow
