@@ -186,6 +186,18 @@ def through_link(file: Path) -> Path:
     return file
 
 
+def _shared_through_link(file: Path) -> Path:
+    """Return the path through the link only for a file that all releases share, by a link out of each release.
+
+    A change of the gossip keys spreads to the whole cluster. If each release has its own copy, a rollback of one node
+    would bring a retired key back.
+    """
+    with suppress(OSError):  # The working directory has been deleted.
+        if not Path(os.path.realpath(file)).is_relative_to(Path.cwd()):
+            return through_link(file)
+    return file
+
+
 def security_of(
     cluster: str | None, ca: Path | None, cert: Path | None, key: Path | None, gossip_keys: Path | None = None
 ) -> rpcnet.Security | None:
@@ -200,7 +212,7 @@ def security_of(
             ca=through_link(ca),
             cert=through_link(cert),
             key=through_link(key),
-            gossip_keys=None if gossip_keys is None else through_link(gossip_keys),
+            gossip_keys=None if gossip_keys is None else _shared_through_link(gossip_keys),
         )
         if cluster not in (None, security.cluster):
             raise rpcnet.ConfigError(f"--cluster {cluster!r}: {cert} belongs to cluster {security.cluster!r}")
