@@ -18,6 +18,7 @@ The rules of this file:
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import Any, cast
@@ -99,9 +100,14 @@ class ServiceLifetimes:
         """The last error with which a manager has been left."""
 
     @property
-    def has_timed_out(self) -> bool:
-        """Whether leaving was cancelled at its time limit. A thread that a service has awaited may still be running."""
-        return self._holder_scope.cancel_called
+    def has_unfinished_exit(self) -> bool:
+        """Whether the services are being left, or were cancelled at the time limit. Any thread may read this.
+
+        A service may be saving its data then, also in a thread that has outlived the cancellation.
+        """
+        if self._left.is_set():
+            return self._holder_scope.cancel_called
+        return self._holder_scope.deadline < math.inf
 
     def _list_managers(
         self, services: Sequence[object], table: HandlerTable, around: Sequence[AbstractAsyncContextManager[Any]]
@@ -172,6 +178,8 @@ class ServiceLifetimes:
         outcome = self._start_failure or owner_error
         if outcome is not None:
             raise outcome
+        if not self._has_entered_all:
+            raise self._replaced_error()
 
     async def _wait_until_left(self, exit_timeout: float) -> None:
         """Wait until the holder has left all managers. After the timeout, force the holder to end."""
@@ -218,7 +226,11 @@ class ServiceLifetimes:
         if self._holder_scope.cancelled_caught and not self._leaving.is_set():
             # Only an error makes the holder leave unasked, and the cancellation has replaced that error. Without a
             # crash, the node would stay alive without its services.
-            self._report(self._passed_error or RuntimeError("a service object has failed, and was not left in time"))
+            self._report(self._replaced_error())
+
+    def _replaced_error(self) -> Exception:
+        """Return the error of a service that the cancellation at the time limit for leaving has replaced."""
+        return self._passed_error or RuntimeError("a service object has failed, and was not left in time")
 
     async def _enter_all(self, stack: AsyncExitStack, exit_timeout: Callable[[], float]) -> bool:
         """Enter the managers, and return True; or return False if the start is cancelled between two managers.

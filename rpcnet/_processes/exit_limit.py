@@ -18,11 +18,11 @@ wait for an asyncio task that merely survives its cancellation.
 But such code may also wait forever, as in ``to_thread(queue.get)``. So the time that a late step 1 gets, the
 *overtime*, depends on whether there can be anything to save, and on whether anyone would end the wait::
 
-    the command has no services, or was never ready     none, because it has nothing to save
-    a signal or `rpcnet leave` has stopped the server   no limit, because whoever has asked can kill the process
-    an error has stopped the server                     none, because only an exit gets the process restarted
-    ... and a service has not been left in time         300 seconds, because its `__aexit__` may still be saving
-    `--reload` ends the process                         none, because the next process is waiting for the port
+    the command has no services, or its start has failed     none, because it has nothing to save
+    `--reload` ends the process                              none, because the next process waits for the port
+    a signal or `rpcnet leave` has stopped a ready server    no limit, because whoever has asked can kill the process
+    an error has stopped it, or it has never been ready      300 seconds if the exit of a service is unfinished;
+                                                             otherwise none, so that the process is restarted
 
 The main thread takes these steps as in any program. If it misses a limit, a thread called the *watcher* takes over: it
 reports what is late, takes the steps 3 and 4 that remain, kills the children of ``multiprocessing``, and skips step 5.
@@ -34,8 +34,8 @@ The timeline of the countdown:
 
 * ``start`` sets the base time and starts the watcher.
 * ``_note_returned`` ends step 1, and sends the base time to the watcher. It also starts a timer of ``faulthandler``,
-  which ends the process at the limit of step 5 even if the watcher cannot get the GIL. Without overtime, that timer
-  already runs from ``start`` on.
+  which ends the process at the limit of step 5 even if the watcher cannot get the GIL. If there can be no overtime,
+  that timer already runs from ``start`` on.
 * ``_claim_exit_handlers`` begins step 3. It pauses the countdown, and cancels the timer of ``faulthandler``.
 * ``_resume_countdown`` ends step 3. It postpones the base time by the length of the pause, and sends the new time to
   the watcher. Except on Windows, it also schedules a SIGALRM for just after the limit of step 5.
@@ -81,8 +81,8 @@ _EXIT_HANDLERS_AFTER = 2.0  # step 3
 _FLUSH_AFTER = 2.7  # step 4
 _DEADLINE_AFTER = 3.0  # step 5
 
-_OVERTIME_AFTER_ERROR = 300.0
-"""Seconds for a service that may still be saving after an error. From Python 3.12 on, asyncio has the same limit."""
+_LIMITED_OVERTIME = 300.0
+"""Seconds for the unfinished exit of a service. From Python 3.12 on, asyncio waits as long for its threads."""
 _LEAST_THREAD_SECONDS = 1.0
 """How long step 2 gets after a slow step 1, so that the idle threads of an executor can end."""
 _CHECK_INTERVAL = 1.0
@@ -135,11 +135,11 @@ class ExitLimit:
         self._code: int | None = None
         """The exit code; None until the server has stopped."""
         self._may_have_data = False
-        """Whether the server gets overtime once it is ready."""
-        self._overtime = 0.0
-        """Seconds by which step 1 may exceed its limit while it may be saving data."""
-        self._has_unfinished_service = False
-        """Whether leaving a service was cancelled at its time limit."""
+        """Whether the command can get overtime at all."""
+        self._was_ready = False
+        self._has_failed = False
+        """Whether an error has started the countdown."""
+        self._has_unfinished_service: Callable[[], bool] = lambda: False
         self._call_in_loop: Callable[..., object] | None = None
         """The ``call_soon_threadsafe`` of the command's asyncio loop, if it has one."""
         self._has_work = True
@@ -207,24 +207,21 @@ class ExitLimit:
 
     def note_ready(self) -> None:
         """Note that the server has started, and takes calls."""
-        if self._may_have_data and self._limit is None:
-            self._overtime = math.inf
+        self._was_ready = True
 
     def forgo_overtime(self) -> None:
         """Let step 1 keep its limit, whatever it is waiting for. Any thread may call this."""
         self._may_have_data = False
-        self._overtime = 0.0
 
-    def note_unfinished_service(self) -> None:
-        """Note that a service has not been left in time, so that a thread may still be saving its data."""
-        self._has_unfinished_service = True
+    def note_services(self, has_unfinished_service: Callable[[], bool]) -> None:
+        """Remember a function that tells any thread whether the exit of a service is running, or was cancelled."""
+        self._has_unfinished_service = has_unfinished_service
 
     def note_stopped(self, code: int) -> None:
         """Note that the server has stopped, and with which code the process should exit."""
         self._code = code
-        has_stopped_unasked = self._limit is None
-        if code != 0 and has_stopped_unasked:
-            self._overtime = min(self._overtime, _OVERTIME_AFTER_ERROR if self._has_unfinished_service else 0.0)
+        if code != 0 and self._limit is None:
+            self._has_failed = True
         self.start(drain_timeout=0)  # This does nothing if a signal has already started the countdown.
 
     def start(self, drain_timeout: float) -> None:
@@ -241,8 +238,18 @@ class ExitLimit:
             exit_handlers = _Action(_run_late_exit_handlers)
             flush = _Action(flush_files)
             _thread.start_new_thread(self._watch, (base, notice, report, exit_handlers, flush))
-        if not self._overtime:
+        is_overtime_known = not self._may_have_data or self._has_failed
+        if is_overtime_known and not self._overtime():
             _start_last_timer(base)
+
+    def _overtime(self) -> float:
+        """Return the seconds by which step 1 may exceed its limit while it may be saving data."""
+        has_start_failed = self._has_failed and not self._was_ready
+        if has_start_failed or not self._may_have_data:
+            return 0.0
+        if self._was_ready and not self._has_failed:
+            return math.inf
+        return _LIMITED_OVERTIME if self._has_unfinished_service() else 0.0
 
     def _note_returned(self) -> None:
         """End step 1, and begin to enforce the limits."""
@@ -328,13 +335,13 @@ class ExitLimit:
         limit = base + _COMMAND_AFTER
         with suppress(Empty):
             return self._postponed_limits.get(timeout=_seconds_until(limit))
-        if not self._overtime or not self._may_be_saving():
+        if not self._overtime() or not self._may_be_saving():
             return None
         notice.run(until=monotonic() + _REPORT_SECONDS)
         while True:
             with suppress(Empty):
                 return self._postponed_limits.get(timeout=_CHECK_INTERVAL)
-            if monotonic() >= limit + self._overtime or not self._may_be_saving():
+            if monotonic() >= limit + self._overtime() or not self._may_be_saving():
                 return None
 
     def _may_be_saving(self) -> bool:

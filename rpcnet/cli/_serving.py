@@ -104,7 +104,9 @@ async def serve(
     if isinstance(server, (rpcnet.Node, rpcnet.Server)):
         # Tell the node that a command runs it. It is then more patient with seeds that are still starting, for example.
         # `_assembly` is the private object that holds the parts of a node.
-        server._assembly.is_command = True  # noqa: SLF001 - the command is part of the package
+        assembly = server._assembly  # noqa: SLF001 - the command is part of the package
+        assembly.is_command = True
+        exit_limit.note_services(lambda: assembly.lifetimes is not None and assembly.lifetimes.has_unfinished_exit)
     # Bind the address for metrics before the server is entered, so that a mistake in it does not make a node join and
     # leave again. That endpoint also answers health probes, from then on until the server has stopped.
     endpoint = nullcontext() if metrics is None else metrics_endpoint("--metrics", metrics)
@@ -121,19 +123,9 @@ async def serve(
                     await serving.run()
                     serving.notify_stopped()
                 finally:
-                    if _has_unfinished_service(server):
-                        exit_limit.note_unfinished_service()
                     await output.finish()
     serving.signal_exit.raise_if_requested()
     return serving.exit_code
-
-
-def _has_unfinished_service(server: Server) -> bool:
-    """Return whether a server that has stopped had to cancel the exit of a service."""
-    if not isinstance(server, (rpcnet.Node, rpcnet.Server)):
-        return False
-    lifetimes = server._assembly.lifetimes  # noqa: SLF001 - the command is part of the package
-    return lifetimes is not None and lifetimes.has_timed_out
 
 
 def _extra_leave_seconds(server: Server) -> float:

@@ -53,7 +53,7 @@ class Model:
         await asyncio.to_thread(checkpoint)
 
 both = [Model(), Mailer()]
-rpcnet._processes.exit_limit._OVERTIME_AFTER_ERROR = 3
+rpcnet._processes.exit_limit._LIMITED_OVERTIME = 3
 """
 
 
@@ -114,6 +114,20 @@ async def test_a_node_that_has_never_been_ready_obeys_sigterm(options, enter, wa
         process.terminate()
         assert await process.wait() == 1
         assert (LATE in output(), WAITS in output()) == (True, False)
+
+
+@pytest.mark.parametrize("save", ["await asyncio.to_thread(checkpoint)", "checkpoint()"])
+async def test_a_service_may_finish_its_save_although_the_node_has_never_been_ready(save, tmp_path):
+    loading = NEVER_STARTS.replace("OPTIONS", "asyncio=True").replace("ENTER", "async def __aenter__(self)")
+    source = READS_A_QUEUE.replace("await asyncio.to_thread(checkpoint)", save)
+    source += loading.replace("WAIT", "await asyncio.Event().wait()") + "both = [Model(), Shop()]"
+    async with serving("both", tmp_path, source=source) as (process, output):
+        await until(lambda: "connecting" in output())
+        process.terminate()
+        await until(lambda: WAITS in output())
+        (tmp_path / "go on").touch()
+        assert await process.wait() == 0
+    assert (tmp_path / "audit.txt").read_text("utf-8") == "started, saved, ended"
 
 
 async def test_a_changed_file_replaces_a_process_whose_thread_never_ends_but_ctrl_c_waits_for_it(tmp_path):

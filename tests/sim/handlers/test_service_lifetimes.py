@@ -162,24 +162,34 @@ def test_an_error_in_a_running_service_ends_the_node() -> None:
     run(scenario)
 
 
+@rpcnet.service
+class SlowToExit:
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await trio.sleep_forever()
+
+    @rpcnet.rpc
+    async def rest(self) -> None: ...
+
+
 def test_a_failed_service_crashes_the_node_even_if_another_service_does_not_exit_in_time() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        slow = SlowToExit()
         with trio.fail_after(60), pytest.raises(rpcnet.NodeCrashed) as caught:
-            async with node(cluster, slow, Second("second", [], fails="inside"), drain_timeout=3.0):
+            async with node(cluster, SlowToExit(), Second("second", [], fails="inside"), drain_timeout=3.0):
                 await trio.sleep_forever()
         assert isinstance(caught.value.__cause__, KeyError)
 
-    @rpcnet.service
-    class SlowToExit:
-        async def __aenter__(self) -> Self:
-            return self
+    run(scenario)
 
-        async def __aexit__(self, *error: object) -> None:
-            await trio.sleep_forever()
 
-        @rpcnet.rpc
-        async def rest(self) -> None: ...
+def test_a_failed_service_fails_the_start_even_if_another_service_does_not_exit_in_time() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        services = SlowToExit(), Second("second", [], fails="inside"), Shop("loading", [], slow=1000)
+        with trio.fail_after(60), pytest.RaisesGroup(KeyError, allow_unwrapped=True):
+            async with node(cluster, *services, drain_timeout=3.0):
+                pass
 
     run(scenario)
 
