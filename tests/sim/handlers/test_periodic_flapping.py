@@ -104,6 +104,24 @@ def test_a_resting_node_is_writable_and_takes_its_method_back_when_its_link_has_
     run(scenario)
 
 
+@pytest.mark.parametrize("delay", [0, 10, 20])
+def test_the_end_of_a_rest_cancels_no_run(delay, caplog):
+    billing = Billing()
+
+    async def scenario(cluster):
+        first, second, third = await started(cluster, 3, billing)
+        await trio.sleep(delay)
+        await flap(cluster, first, [second, third], times=2)
+        assert "no longer has the turn" in caplog.text
+        caplog.clear()
+        await trio.sleep(100)
+        assert "no longer has the turn" not in caplog.text
+        assert second.name in billing.finished
+        assert billing.finished[-1] == first.name
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("end", ["leave", "not ready", "absent"])
 def test_a_resting_node_runs_a_method_that_no_other_node_can_run(end):
     sweeping = Sweeping()
