@@ -6,8 +6,8 @@ exits, so that its process manager starts it again.
 
 The rules of this file:
 
-* A restart loses the node's state, so a node that others reach is left alone, even if a restart would choose another
-  address, as after a VPN has taken the default route. Such a node asks no DNS server.
+* A restart loses the node's state, so a node that other machines reach is left alone, even if a restart would choose
+  another address, as after a VPN has taken the default route. Such a node asks no DNS server.
 * If a restart would not choose another address, it is pointless. So a node whose only link is down keeps running.
 * An address that the machine has never had may lead to it through NAT. Only an answer for the host name can replace it,
   because a restart during an outage of DNS would choose a private address.
@@ -42,7 +42,7 @@ class SignsOfReach:
     has_peers: bool
     """Whether any other node is alive, and so should be sending pings."""
     is_refused: bool
-    """Whether other nodes have recently failed to reach the address. They then send their pings to another one."""
+    """Whether other nodes have recently failed to reach the address. Their pings then arrive by another address."""
 
 
 class GuessedAddress:
@@ -79,7 +79,10 @@ class GuessedAddress:
             self._was_own = True
             # An address that has worked is kept while the cluster is merely silent, as during a partition.
             return signs.has_peers and signs.n_pings == 0
-        return self._was_own or signs.n_pings == earlier_signs.n_pings
+        if self._was_own:
+            return True
+        # Only missing pings show that such an address does not lead here through NAT.
+        return signs.has_peers and signs.n_pings == earlier_signs.n_pings
 
     async def _next_choice(self) -> str | None:
         """Return the address that a restart would choose; None if there is none, or if this address is as good."""

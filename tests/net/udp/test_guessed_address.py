@@ -45,6 +45,7 @@ CASES = {
     "a VPN without peers": (OLD, [OLD], [OLD, NEW], [], NEW, silent(n_pings=0, has_peers=False), None),
     "NAT without DNS": (OLD, [NEW], [NEW], [], NEW, silent(), None),
     "NAT with a local answer in place of DNS": (OLD, [NEW], [NEW], [NEW], NEW, pinged(), None),
+    "the same without peers": (OLD, [NEW], [NEW], [NEW], NEW, silent(n_pings=0, has_peers=False), None),
     "only the other family": (OLD, [OLD], [], ["fd00::5"], None, silent(), None),
 }
 
