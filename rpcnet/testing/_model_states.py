@@ -20,13 +20,16 @@ The rules of this file:
 
 from __future__ import annotations
 
+import datetime as dt
 import functools
 import operator
 from collections import OrderedDict, deque
 from collections.abc import Hashable
+from decimal import Decimal
 from itertools import chain
 from types import BuiltinFunctionType, MemberDescriptorType, SimpleNamespace
 from typing import Any, TypeAlias
+from uuid import UUID
 
 import attrs
 
@@ -34,11 +37,12 @@ _Contents: TypeAlias = tuple[Any, ...]
 _Parts: TypeAlias = dict[int, tuple[Any, _Contents]]
 """Parts with their contents, by the ``id`` of each part."""
 
-_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+_SCALARS = frozenset({type(None), bool, int, float, str, bytes, UUID, Decimal, dt.date, dt.datetime})
 _IMMUTABLE = _SCALARS | {tuple, frozenset}
 _CONTAINERS = (tuple, frozenset, list, deque, bytearray, set, OrderedDict, dict)
-_FOREIGN_PACKAGES = frozenset({"enum", "logging", "threading", "rpcnet", "trio"})
-"""Objects from these packages are not parts. A logger or a node would lead to most objects of the process."""
+_VALUE_PACKAGES = frozenset({"enum", "fractions", "ipaddress", "pathlib", "uuid"})
+_FOREIGN_PACKAGES = _VALUE_PACKAGES | {"logging", "threading", "rpcnet", "trio"}
+"""Objects from these packages are not parts. Values never change, and a logger or a node leads to most objects."""
 _UNSET = object()
 """Stands for a slot without a value."""
 

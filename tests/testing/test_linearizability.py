@@ -14,8 +14,10 @@ import threading
 import time
 from collections import OrderedDict, deque
 from contextlib import ExitStack, closing, suppress
+from fractions import Fraction
 from random import Random
 from unittest.mock import Mock
+from uuid import UUID
 
 import pytest
 import trio
@@ -409,12 +411,13 @@ def test_equal_contents_of_a_changed_state_are_searched_only_once() -> None:
         history.check(in_place, initial=FakeRegister(), max_steps=600)  # There are 720 orders.
 
 
-def test_frozen_objects_in_a_state_are_not_read_at_every_step(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("make_value", [Job, lambda number: UUID(int=number), Fraction])
+def test_frozen_objects_in_a_state_are_not_read_at_every_step(make_value, monkeypatch: pytest.MonkeyPatch) -> None:
     read = Mock(wraps=_model_states._read)
     monkeypatch.setattr(_model_states, "_read", read)
     history = History()
     for value in range(50):
-        completed(history, "push", Job(value))
+        completed(history, "push", make_value(value))
     history.check(queue)
     assert read.call_count < 4 * 50
 
