@@ -266,8 +266,11 @@ class ClientAssembly:
         self.ports = follower  # A follower is also a `ClientPorts`: it runs the endpoints.
         self._hub.thread = follower.endpoint.pump.thread  # The thread of this Trio run.
         self.wait_following = follower.enter
-        self._unreachable_for = follower.unreachable_for
         return follower
+
+    def _unreachable_for(self) -> float:
+        """Return the seconds since the client has lost the whole cluster; 0 for a client that follows no cluster."""
+        return self.ports.unreachable_for() if isinstance(self.ports, ClusterFollower) else 0.0
 
     def _client_host(self) -> ClientHost:
         """Return what a ``ClusterClient`` would otherwise get from its node."""
