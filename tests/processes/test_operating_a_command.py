@@ -113,7 +113,7 @@ async def test_certificates_follow_the_link_to_a_new_release(signs):
     for name, leaf in leaves.items():
         files = Files(write_release(signs, name)).write(ca=authority.pem, leaf=leaf, keys=GOSSIP_KEY)
     options = [f"--ca={files.ca.name}", f"--cert={files.cert.name}", f"--key={files.key.name}"]
-    words = (*RUN, "shop:Shop", *options, f"--gossip-keys={files.gossip.name}", "--metrics=127.0.0.1:0")
+    words = (*RUN, "shop:Shop", *options, f"--gossip-keys={files.gossip}", "--metrics=127.0.0.1:0")
     current = signs / "current"
     current.symlink_to("first")
     async with command(*words, directory=current, environment={"PWD": str(current)}) as (_, output):
