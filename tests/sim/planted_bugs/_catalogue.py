@@ -24,6 +24,7 @@ PROTOCOLS = [
     "register",
     "paxos",
     "cache",
+    "work_queue",
 ]
 """Each is in the file with that name and a leading underscore."""
 

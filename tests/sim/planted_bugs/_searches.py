@@ -1,4 +1,4 @@
-"""The two searches, each limited by CPU time, and the seeds that ``random_schedule`` has found."""
+"""The searches, each limited by CPU time or by a number of seeds, and the seeds that ``random_schedule`` has found."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ from rpcnet.testing import FaultSchedule, random_schedule, run
 from rpcnet.testing.strategies import fault_schedules
 
 CPU_SECONDS = 60
+N_SEEDS = 300
 FOUND_SEEDS = Path(__file__).with_name("found_seeds.json")
-"""The seed that reveals each bug on the native engine, or null if the search has found none."""
+"""The seed that reveals each bug with ``overlap=True`` on the native engine, or null if the search has found none."""
 
 
 @attrs.frozen
@@ -41,11 +42,15 @@ def found_seeds() -> dict[str, int | None]:
     return json.loads(FOUND_SEEDS.read_text(encoding="utf-8"))
 
 
+def schedule_of(program: Program, seed: int, *, overlap: bool = True) -> FaultSchedule:
+    schedule = random_schedule(seed, nodes=3, seconds=program.seconds, overlap=overlap)
+    if program.kinds is None:
+        return schedule
+    return FaultSchedule(3, [fault for fault in schedule.faults if isinstance(fault, program.kinds)])
+
+
 def run_seed(program: Program, seed: int) -> None:
-    schedule = random_schedule(seed, nodes=3, seconds=program.seconds)
-    if program.kinds is not None:
-        schedule = FaultSchedule(3, [fault for fault in schedule.faults if isinstance(fault, program.kinds)])
-    run(partial(program.scenario, schedule=schedule), seed=seed)
+    run(partial(program.scenario, schedule=schedule_of(program, seed)), seed=seed)
 
 
 def finding(program: Program, seed: int, schedule: FaultSchedule | None = None) -> BaseException | None:
@@ -68,11 +73,17 @@ def _has_symptom(error: BaseException, symptom: str) -> bool:
     return isinstance(error, AssertionError) and re.search(symptom, str(error)) is not None
 
 
+def search_with_overlap(program: Program) -> int | None:
+    """Return the first of ``N_SEEDS`` seeds that reveals the bug with ``overlap=True``, if any."""
+    return next((seed for seed in range(N_SEEDS) if finding(program, seed) is not None), None)
+
+
 def search_seeds(program: Program, first_seed: int = 0, cpu_seconds: float = CPU_SECONDS) -> Outcome:
-    """Try ``random_schedule`` with consecutive seeds. A run that ends after the time limit does not count."""
+    """Try consecutive seeds without ``overlap``. A run that ends after the time limit does not count."""
     began = time.process_time()
     for runs in count(1):
-        error = finding(program, first_seed + runs - 1)
+        seed = first_seed + runs - 1
+        error = finding(program, seed, schedule_of(program, seed, overlap=False))
         spent = time.process_time() - began
         if error is not None or spent > cpu_seconds:
             return Outcome(spent <= cpu_seconds, runs, spent)

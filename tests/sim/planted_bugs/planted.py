@@ -16,7 +16,15 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[3]))  # for the examples
 
 from _catalogue import BUGGY, CORRECT
-from _searches import FOUND_SEEDS, finding, found_seeds, run_seed, search_seeds, search_with_hypothesis
+from _searches import (
+    FOUND_SEEDS,
+    finding,
+    found_seeds,
+    run_seed,
+    search_seeds,
+    search_with_hypothesis,
+    search_with_overlap,
+)
 
 
 def show(text: str) -> None:
@@ -41,14 +49,19 @@ def record(name: str) -> None:
     """Search for a seed if the bug is new, or if its recorded seed no longer reveals it."""
     seeds = found_seeds()
     if name not in seeds or (seeds[name] is not None and finding(BUGGY[name], seeds[name]) is None):
-        measure(name)
+        measure_overlap(name)
 
 
 def measure(name: str) -> None:
-    """Print how long ``random_schedule`` needs for a bug, and record the seed."""
-    outcome = search_seeds(BUGGY[name])
-    save_seed(name, outcome.runs - 1 if outcome.is_found else None)
-    show(f"{name}: {outcome}")
+    """Print how long ``random_schedule`` needs for a bug without ``overlap``."""
+    show(f"{name}: {search_seeds(BUGGY[name])}")
+
+
+def measure_overlap(name: str) -> None:
+    """Print the first seed that reveals a bug with ``overlap=True``, and record that seed."""
+    seed = search_with_overlap(BUGGY[name])
+    save_seed(name, seed)
+    show(f"{name}: **missed**" if seed is None else f"{name}: seed {seed}")
 
 
 def measure_hypothesis(name: str) -> None:
@@ -57,9 +70,8 @@ def measure_hypothesis(name: str) -> None:
 
 
 def main() -> None:
-    commands = {
-        command.__name__.replace("_", "-"): command for command in (replay, record, measure, measure_hypothesis)
-    }
+    functions = (replay, record, measure, measure_overlap, measure_hypothesis)
+    commands = {function.__name__.replace("_", "-"): function for function in functions}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("command", choices=commands)
     parser.add_argument("prefixes", nargs="*", default=[""], help="the beginnings of names of bugs; by default all")

@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import pytest
 from _catalogue import BUGGY, CORRECT
-from _searches import finding, found_seeds, run_seed, search_seeds
+from _searches import finding, found_seeds, run_seed, schedule_of, search_seeds, search_with_overlap
 
 import rpcnet
 from rpcnet._net.quic.engines import engine_name
+from rpcnet.testing import Bounce, FaultSchedule
 
 pytestmark = [pytest.mark.slow, pytest.mark.untraced]
 
 RECORD = "python tests/sim/planted_bugs/planted.py record"
+KNOWN_MISSES = (
+    "raft.old_term_commit",
+    "paxos.forgotten_promise",
+    "paxos.reused_ballot",
+    "paxos.accept_without_promise",
+)
 
 
 @pytest.fixture
@@ -29,6 +36,7 @@ def test_the_recorded_seed_reveals_the_bug(name: str, native_engine: None) -> No
     seeds = found_seeds()
     assert name in seeds, f"this bug is new; run: {RECORD} {name}"
     if seeds[name] is None:
+        assert name in KNOWN_MISSES
         pytest.skip("the search misses this bug")
     assert finding(BUGGY[name], seeds[name]), f"if a change to rpcnet has changed the runs, run: {RECORD} {name}"
 
@@ -38,6 +46,22 @@ def test_the_correct_program_passes_a_seed_that_reveals_its_bug(name: str) -> No
     seeds = found_seeds()
     own_seeds = (seed for bug, seed in seeds.items() if bug.partition(".")[0] == name and seed is not None)
     run_seed(CORRECT[name], next(own_seeds, 0))
+
+
+@pytest.mark.parametrize("name", ["work_queue.forgotten_leases", "work_queue.forgotten_tokens"])
+def test_neither_half_of_the_overlapping_faults_reveals_the_bug(name: str, native_engine: None) -> None:
+    seed = found_seeds()[name]
+    faults = schedule_of(BUGGY[name], seed).faults
+    restarts = [fault for fault in faults if isinstance(fault, Bounce)]
+    long_faults = [fault for fault in faults if not isinstance(fault, Bounce)]
+    assert finding(BUGGY[name], seed, FaultSchedule(3, restarts)) is None
+    assert finding(BUGGY[name], seed, FaultSchedule(3, long_faults)) is None
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", [name for name in BUGGY if name not in KNOWN_MISSES])
+def test_three_hundred_seeds_with_overlap_find_the_bug(name: str, native_engine: None) -> None:
+    assert search_with_overlap(BUGGY[name]) is not None
 
 
 @pytest.mark.exhaustive
