@@ -53,7 +53,6 @@ class Model:
         await asyncio.to_thread(checkpoint)
 
 both = [Model(), Mailer()]
-rpcnet._processes.exit_limit._LIMITED_OVERTIME = 3
 """
 
 
@@ -72,7 +71,8 @@ async def test_a_crashed_node_does_not_wait_for_a_thread_that_its_services_have_
 
 
 async def test_a_crashed_node_waits_for_a_service_that_is_still_saving_but_not_forever(tmp_path):
-    async with serving("both", tmp_path) as (process, output):
+    source = READS_A_QUEUE + "rpcnet._processes.exit_limit._LIMITED_OVERTIME = 5"
+    async with serving("both", tmp_path, source=source) as (process, output):
         await until(lambda: "ready:" in output())
         (tmp_path / "crash").touch()
         await until(lambda: WAITS in output())
