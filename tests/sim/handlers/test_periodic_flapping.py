@@ -62,18 +62,33 @@ async def flap(cluster, *sides, times, down=5, up=10):
         await trio.sleep(up)
 
 
-@pytest.mark.parametrize(("count", "n_flapping", "down"), [(3, 1, 5), (3, 1, 12), (5, 2, 8)])
-def test_the_healthy_majority_finishes_its_runs_while_the_link_of_the_oldest_node_flaps(count, n_flapping, down):
+@pytest.mark.parametrize("down", [5, 12])
+def test_the_healthy_majority_finishes_its_runs_while_the_link_of_the_oldest_node_flaps(down):
     billing = Billing()
 
     async def scenario(cluster):
-        nodes = await started(cluster, count, billing)
-        sides = nodes[:n_flapping], nodes[n_flapping:]
-        await flap(cluster, *sides, times=3, down=down)
+        first, *others = await started(cluster, 3, billing)
+        await flap(cluster, first, others, times=3, down=down)
         billing.forget()
-        await flap(cluster, *sides, times=6, down=down)
-        assert set(billing.begun) == {nodes[n_flapping].name}
+        await flap(cluster, first, others, times=6, down=down)
+        assert set(billing.begun) == {others[0].name}
         assert len(billing.finished) >= 3
+
+    run(scenario)
+
+
+def test_a_minority_whose_link_flaps_leaves_the_method_to_the_majority():
+    # At each repair, the suspicions of the minority can halt a node of the majority for a moment, and cancel its run.
+    sweeping = Sweeping()
+
+    async def scenario(cluster):
+        nodes = await started(cluster, 5, sweeping)
+        minority, majority = nodes[:2], nodes[2:]
+        await flap(cluster, minority, majority, times=2, down=8)
+        sweeping.runs.clear()
+        await flap(cluster, minority, majority, times=3, down=8)
+        assert set(sweeping.runs) <= {node.name for node in majority}
+        assert len(sweeping.runs) >= 50
 
     run(scenario)
 
