@@ -244,8 +244,8 @@ def test_each_step_with_a_subject_has_one_whose_paths_exist(run):
     ("options", "seeds", "releases"),
     [
         ([], range(1), RELEASES[-1:]),
-        (["--release", "-m", "release and not exhaustive"], range(1, 3), RELEASES[:1]),
-        (["--release", "-m", "exhaustive"], range(3, 10), RELEASES[1:-1]),
+        (["--release", "-m", "release and not exhaustive"], range(1, 3), ()),
+        (["--release", "-m", "exhaustive"], range(3, 10), ()),
     ],
     ids=["CI", "marked", "on request"],
 )

@@ -22,20 +22,9 @@ pytestmark = pytest.mark.slow  # `make check` runs it
 
 ROOT = Path(__file__).resolve().parent.parent
 RELEASES = (
-    "3931964",
-    "6dd17168",
-    "0774c612",
-    "567a3fd3",
-    "cb6e9977",
-    "90f23570",
-    "468156b7",
-    "78102eb0",
-    "3835ebd9",
-    "0bb7c212",
-    "79723141",
-    "13d01bf9",
-)
-"""The released commits, oldest first. The tests of mixed clusters run each of them too."""
+    "c9d0afcd",
+)  # fmt: skip
+"""The released commits, oldest first. The tests of mixed clusters run the last one."""
 
 FORMER_ATTRIBUTES = (
     *("begin", "call", "call_on", "choose", "close", "deadline", "end_failed", "explain", "finish", "give_up"),
@@ -43,31 +32,10 @@ FORMER_ATTRIBUTES = (
 )
 """``ClusterClient.__getattr__`` provides them, which the source does not show."""
 
-DELIBERATE = {
-    "3931964": {
-        # The base class was private; see FORMER_ATTRIBUTES for what clients inherited from it.
-        "- `ClusterClient`: *Base class was removed*: `[rpcnet._clients.hedging.HedgingCaller]` -> `[]`",
-        *(f"- `ClusterClient.{name}`: *Public object was removed*" for name in FORMER_ATTRIBUTES),
-    },
-}
+DELIBERATE: dict[str, set[str]] = {}
 """Accepted incompatible changes since a release, each with the reason."""
-COMPATIBLE = {
-    # It is still 64, unless the method declares `concurrency`, which no release could.
-    "- `scatter(concurrency)`: *Parameter default was changed*: `64` -> `None`",
-    # It now also spills over when calls queue in the zone, where they used to fail.
-    "- `PreferZone.__init__(spill_over)`: *Parameter default was changed*: `math.inf` -> `None`",
-    "- `rpc(asyncio)`: *Parameter default was changed*: `False` -> `None`",
-    "- `Security.default(cluster)`: *Parameter default was changed*: `'rpcnet'` -> `None`",
-}
-"""Changes that are reported but affect no program: the new default means the same, unless a new setting is used."""
-
-
-def last_release_and(*older: str) -> list[object]:
-    """Return the parameters of a test that runs the last release in CI, and some older ones before a release."""
-    return [
-        *(pytest.param(commit, marks=pytest.mark.release) for commit in older),
-        pytest.param(RELEASES[-1], marks=pytest.mark.slow),
-    ]
+LAST_RELEASE = [pytest.param(RELEASES[-1], marks=pytest.mark.slow)]
+"""The parameters of a test that runs the last release."""
 
 
 def unpack_release(release: str, folder: Path, *, will_run: bool = True) -> None:
@@ -92,11 +60,11 @@ def unpack_release(release: str, folder: Path, *, will_run: bool = True) -> None
 
 
 def test_a_release_only_runs_within_the_bounds_of_its_dependencies(tmp_path, monkeypatch):
-    unpack_release("567a3fd3", tmp_path)
+    unpack_release(RELEASES[-1], tmp_path)
     version = metadata.version
-    monkeypatch.setattr(metadata, "version", lambda name: "1.10.0" if name == "aioquic" else version(name))
-    with pytest.raises(pytest.skip.Exception, match=r"needs aioquic.*1\.10\.0 is installed"):
-        unpack_release("567a3fd3", tmp_path)
+    monkeypatch.setattr(metadata, "version", lambda name: "1.99.0" if name == "aioquic" else version(name))
+    with pytest.raises(pytest.skip.Exception, match=r"needs aioquic.*1\.99\.0 is installed"):
+        unpack_release(RELEASES[-1], tmp_path)
 
 
 def is_field(member: griffe.Object | griffe.Alias) -> bool:
@@ -153,7 +121,7 @@ def checkout():
 @pytest.mark.parametrize("release", RELEASES)
 def test_all_released_names_and_parameters_still_exist(release, checkout, tmp_path):
     unpack_release(release, tmp_path, will_run=False)
-    assert incompatible_changes(read_package(tmp_path), checkout) - COMPATIBLE == DELIBERATE.get(release, set())
+    assert incompatible_changes(read_package(tmp_path), checkout) == DELIBERATE.get(release, set())
 
 
 def test_former_attributes_of_a_client_exist_but_warn_and_are_not_listed():

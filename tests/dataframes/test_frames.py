@@ -382,20 +382,11 @@ def test_libraries_are_imported_on_demand_and_a_registration_wins():
     assert "extra 'polars'" in run("-c", PROGRAM)
 
 
-@pytest.mark.parametrize(
-    ("release", "program"),
-    [
-        pytest.param("cb6e9977", "_two_versions.py", marks=pytest.mark.release),
-        pytest.param("90f23570", "_two_versions.py", marks=pytest.mark.release),
-        pytest.param("90f23570", "_frames_between_versions.py", marks=pytest.mark.release),
-        pytest.param(RELEASES[-1], "_frames_between_versions.py", marks=pytest.mark.slow),
-    ],
-    ids=["fields without their frames, 0.4.0", "fields without their scalars, 0.5.0", "frames, 0.5.0", "frames, last"],
-)
-def test_values_cross_to_a_release_and_back(tmp_path, release, program):
-    unpack_release(release, tmp_path)
+@pytest.mark.slow
+def test_values_cross_to_a_release_and_back(tmp_path):
+    unpack_release(RELEASES[-1], tmp_path)
     folders = [tmp_path, Path(rpcnet.__file__).parents[1]]
-    command = [sys.executable, Path(__file__).with_name(program)]
+    command = [sys.executable, Path(__file__).with_name("_frames_between_versions.py")]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
     with (
         subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(folders[0])}, **pipes) as old,

@@ -16,7 +16,7 @@ from _commands import ENVIRONMENT, SECRET, module_serving
 from _peer import PATIENCE
 
 import rpcnet.ext.sync
-from test_released_api import unpack_release
+from test_released_api import RELEASES, unpack_release
 
 pytestmark = pytest.mark.slow
 GOOD, CORRUPT = list(range(200)), list(range(-20, 0))
@@ -63,7 +63,7 @@ def by_gateway(seed, jobs, folder):
 )
 def test_broken_machines_and_corrupt_inputs_cost_only_themselves(current, released, submit, tmp_path, monkeypatch):
     monkeypatch.setenv("RPCNET_SECRET", SECRET)
-    unpack_release("cb6e9977", release := tmp_path / "released")
+    unpack_release(RELEASES[-1], release := tmp_path / "released")
     jobs = CORRUPT[:10] + GOOD[:60] + CORRUPT[10:] + GOOD[60:]
     with ExitStack() as stack:
         seed = start_node(stack, tmp_path, current[0], [])

@@ -1,10 +1,7 @@
 """``rpcnet calls`` in a cluster of different nodes, and ``rpcnet top`` without its events."""
 
-import json
 import os
 import re
-import subprocess
-import sys
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 
@@ -14,24 +11,8 @@ from _commands import SECRET, Runner
 from _peer import PATIENCE
 
 import rpcnet
-from test_released_api import RELEASES, unpack_release
 
 pytestmark = [pytest.mark.trio, pytest.mark.slow]
-RELEASED = """
-import sys
-import rpcnet, trio
-
-@rpcnet.service
-class Old:
-    @rpcnet.rpc
-    async def ping(self) -> None: ...
-
-async def main():
-    async with rpcnet.Node("released", bind="127.0.0.1:0", seeds=sys.argv[1:], services=[Old()]):
-        await trio.sleep_forever()
-
-trio.run(main)
-"""
 
 
 @rpcnet.service
@@ -96,21 +77,6 @@ async def test_the_calls_of_all_nodes_are_listed_with_the_stacks_that_are_allowe
         assert shown.complained.startswith("PERMISSION_DENIED: b does not show stacks: set 'tracebacks = true'")
         direct = await run("calls", "--node", a.address, "--stacks", "--json")
         assert [len(call["stacks"]) for call in direct.values] == [1, 1]
-
-
-async def test_a_released_node_is_named_and_the_calls_of_the_others_are_listed(run, tmp_path):
-    unpack_release(next(iter(RELEASES)), tmp_path)
-    async with cluster() as a, trio.open_nursery() as nursery:
-        command, env = [sys.executable, "-c", RELEASED, a.address], {**os.environ, "RPCNET_ENGINE": "aioquic"}
-        nursery.start_soon(partial(trio.run_process, command, cwd=tmp_path, env=env, stdout=subprocess.DEVNULL))
-        with trio.fail_after(3 * PATIENCE):
-            await a.registry.wait_for(3)
-        shown = await run("calls", "--seed", a.address, "--json")
-        assert (shown.code, len(shown.said.splitlines())) == (76, 3)
-        assert json.loads(shown.complained)["message"].startswith("released cannot list its calls: it has an older")
-        with pytest.raises(rpcnet.Unimplemented):  # on which the dashboard relies
-            await a.stub(rpcnet.Admin, node="released").calls()
-        nursery.cancel_scope.cancel()
 
 
 async def test_a_node_that_does_not_respond_is_named(run, monkeypatch):

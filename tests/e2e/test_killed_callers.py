@@ -19,7 +19,6 @@ import pytest
 
 import rpcnet
 from _ports import free_port
-from test_released_api import unpack_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports closed ports")]
 
@@ -184,20 +183,6 @@ def test_a_drain_does_not_wait_for_the_calls_of_a_killed_caller(stage):
     stage.call(server).process.kill()
     server.process.terminate()
     assert server.process.wait(PATIENCE) == 0
-
-
-@pytest.mark.release
-def test_a_patient_caller_of_version_0_9_keeps_its_calls_while_its_relay_is_down(stage, tmp_path):
-    release = tmp_path / "release"
-    release.mkdir()
-    unpack_release("0bb7c212", release)
-    server = stage.serve()
-    relay, url = stage.relay()
-    caller = stage.call(server, url, PYTHONPATH=str(release), SILENCE_TIMEOUT="60")
-    relay.process.kill()
-    time.sleep(20)  # This is twice the default of silence_timeout.
-    stage.relay(url)
-    stage.assert_answered(caller)
 
 
 @pytest.mark.release

@@ -17,7 +17,7 @@ from _room_chat import ROOMS, Chat, Traffic
 
 import rpcnet
 from examples.rooms import COPY_INTERVAL, Message, Rooms, follow
-from test_released_api import unpack_release
+from test_released_api import RELEASES, unpack_release
 
 pytestmark = [pytest.mark.trio, pytest.mark.skipif(sys.platform == "win32", reason="Windows has no worker processes")]
 ROOT = Path(__file__).resolve().parents[2]
@@ -175,7 +175,7 @@ async def test_the_subscribers_of_a_released_client_follow_their_rooms(workers, 
             subscribed_again.append(room)
         return {*subscribed_again}, {room for room in ROOMS if expected[room] == "second"}
 
-    unpack_release("13d01bf9", tmp_path)
+    unpack_release(RELEASES[-1], tmp_path)
     heard = {}
     with trio.fail_after(3 * PATIENCE):
         async with (

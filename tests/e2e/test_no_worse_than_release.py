@@ -61,13 +61,6 @@ def test_the_fixed_farms_notice_a_planted_harm(harm, farm, figure, release, tmp_
     assert figure in [each.partition(":")[0] for each in violations]
 
 
-@pytest.mark.release
-def test_the_fixed_farms_find_that_0_5_0_queued_failing_inputs_for_a_small_machine(release, tmp_path):
-    with started("90f23570", tmp_path) as earlier:
-        [violation] = check_farm(compare(FARMS["inputs that fail late"], release, earlier))
-    assert violation.startswith("seconds")
-
-
 CALLER = Caller(way="one by one", jobs=(Job(0, 1.0, True),), starts_at=0.0)
 ONE_JOB = History(
     seed=0, kind="healthy", job_seconds=1.0, machines=(Machine(1),), callers=(CALLER,), events=(), is_idempotent=True

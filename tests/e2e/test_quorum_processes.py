@@ -12,10 +12,9 @@ import pytest
 import trio
 from _commands import SECRET
 from _peer import PATIENCE, eventually
-from _releases import EACH_RELEASE
 
 import rpcnet
-from test_released_api import unpack_release
+from test_released_api import LAST_RELEASE, unpack_release
 
 pytestmark = pytest.mark.slow
 
@@ -102,7 +101,7 @@ async def test_a_thread_of_a_stopped_process_wakes_up_halted():
     await for_both_strategies(check)
 
 
-@pytest.mark.parametrize("release", EACH_RELEASE)
+@pytest.mark.parametrize("release", LAST_RELEASE)
 async def test_a_node_stays_writable_beside_a_released_one(release, tmp_path):
     unpack_release(release, tmp_path)
 

@@ -14,11 +14,10 @@ from contextlib import closing, contextmanager
 import pytest
 from _commands import ENVIRONMENT, SECRET, Runner, line_of, process, serving
 from _peer import PATIENCE
-from _releases import EACH_RELEASE
 
 import rpcnet
 import rpcnet.ext.asyncio
-from test_released_api import unpack_release
+from test_released_api import LAST_RELEASE, unpack_release
 
 pytestmark = pytest.mark.medium
 
@@ -140,7 +139,7 @@ def test_the_gateway(relay):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", EACH_RELEASE)
+@pytest.mark.parametrize("release", LAST_RELEASE)
 def test_released_members_need_no_change(release, tmp_path, run):
     unpack_release(release, tmp_path)
     command, pipe = [sys.executable, "-c", RELEASED_NODE], subprocess.PIPE

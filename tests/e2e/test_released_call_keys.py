@@ -10,10 +10,9 @@ from collections.abc import AsyncIterator
 import pytest
 import trio
 from _peer import PATIENCE
-from _releases import EACH_RELEASE
 
 import rpcnet
-from test_released_api import unpack_release
+from test_released_api import LAST_RELEASE, unpack_release
 
 PROGRAM = """
 import sys
@@ -68,7 +67,7 @@ async def both_are_workers(node):
 @pytest.mark.slow
 @pytest.mark.trio
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no worker processes")
-@pytest.mark.parametrize("release", EACH_RELEASE)
+@pytest.mark.parametrize("release", LAST_RELEASE)
 async def test_a_released_node_calls_a_method_with_a_key_and_owns_keys_itself(release, tmp_path):
     unpack_release(release, tmp_path)
     pool = rpcnet.ProcessPool(f"{__name__}:Rooms", workers=1)

@@ -8,9 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from _releases import EACH_RELEASE
 
-from test_released_api import ROOT, unpack_release
+from test_released_api import LAST_RELEASE, ROOT, unpack_release
 
 PROGRAM = """
 import dataclasses, datetime, enum, logging, sys, zoneinfo
@@ -109,44 +108,6 @@ logging.basicConfig(level=logging.WARNING)
 trio.run(*([call, sys.argv[2]] if sys.argv[2:] else [serve]))
 """
 
-OPEN_PROGRAM = """
-import logging, sys
-
-import pydantic, rpcnet, trio
-
-class Open(pydantic.BaseModel, extra="allow"):
-    count: int
-
-@rpcnet.service
-class Box:
-    @rpcnet.rpc
-    async def put(self, value: Open) -> str:
-        return repr(value)
-
-    @rpcnet.rpc
-    async def get(self) -> Open:
-        return Open(count=1, later=2)
-
-async def serve():
-    async with rpcnet.Server([Box()]) as server:
-        print(rpcnet.__file__, server.address, sep="\\n", flush=True)
-        await trio.to_thread.run_sync(sys.stdin.read)
-
-async def call(address):
-    async with rpcnet.connect(address) as connection:
-        box = connection.stub(Box)
-        assert await box.put(Open(count=1)) == "Open(count=1)"
-        for attempt in (lambda: box.put(Open(count=1, later=2)), box.get):
-            try:
-                print(repr(await attempt()))
-            except rpcnet.RpcNetError as error:
-                print(type(error).__name__, repr(str(error)))
-    print(rpcnet.__file__)
-
-logging.basicConfig(level=logging.WARNING)
-trio.run(*([call, sys.argv[1]] if sys.argv[1:] else [serve]))
-"""
-
 
 def run_pair(release: str, released: str, tmp_path: Path, *program: str) -> tuple[list[str], str]:
     """Run a program as a server and as its client, and return the client's printed lines and its log."""
@@ -169,25 +130,8 @@ def run_pair(release: str, released: str, tmp_path: Path, *program: str) -> tupl
 
 @pytest.mark.slow
 @pytest.mark.parametrize("released", ["client", "server"])
-@pytest.mark.parametrize("release", EACH_RELEASE)
+@pytest.mark.parametrize("release", LAST_RELEASE)
 def test_an_unchanged_contract_with_enums_defaults_and_time_zones_is_compatible(
     release: str, released: str, tmp_path: Path
 ) -> None:
-    moments = "offsets" if release == "3931964" else "zones"  # it knows no zones
-    assert run_pair(release, released, tmp_path, PROGRAM, moments) == ([], "")
-
-
-@pytest.mark.release
-def test_a_released_server_drops_extra_fields_with_a_warning_and_sends_none(tmp_path: Path) -> None:
-    (put, got), log = run_pair("0774c612", "server", tmp_path, OPEN_PROGRAM)
-    assert put == "'Open(count=1)'"
-    assert "the server ignores extra fields" in log
-    assert got.startswith("Internal 'Box.get failed with TypeError")
-
-
-@pytest.mark.release
-def test_a_released_client_drops_extra_fields_silently_and_sends_none(tmp_path: Path) -> None:
-    (put, got), log = run_pair("0774c612", "client", tmp_path, OPEN_PROGRAM)
-    assert put.startswith("InvalidArgument")
-    assert "its extra fields would be lost" in put
-    assert (got, log) == ("Open(count=1)", "")
+    assert run_pair(release, released, tmp_path, PROGRAM, "zones") == ([], "")

@@ -13,11 +13,10 @@ import pytest
 import trio
 from _commands import SECRET
 from _peer import PATIENCE, config
-from _releases import EACH_RELEASE
 
 import rpcnet
 from rpcnet.cli._settings import _KNOWN, configured
-from test_released_api import RELEASES, unpack_release
+from test_released_api import LAST_RELEASE, RELEASES, unpack_release
 
 pytestmark = pytest.mark.slow
 
@@ -56,7 +55,7 @@ async def run_released(folder, program, *arguments):
     return output
 
 
-@pytest.mark.parametrize("release", EACH_RELEASE)
+@pytest.mark.parametrize("release", [pytest.param("3931964", marks=pytest.mark.release), *LAST_RELEASE])
 async def test_a_node_rejoins_with_only_the_snapshot_of_a_release(release, tmp_path):
     unpack_release(release, tmp_path)
     settings = {"bind": "127.0.0.1:0", "security": rpcnet.Security.shared_secret(SECRET), "config": config()}

@@ -1,4 +1,4 @@
-"""The retries and the cooldown of a current client's jobs, with nodes of release 0.5.0 as the workers."""
+"""The retries and the cooldown of a current client's jobs, with nodes of the last release as the workers."""
 
 import secrets
 from contextlib import asynccontextmanager
@@ -11,10 +11,10 @@ from _processes import processes
 import rpcnet
 from rpcnet._core.balancing import cooldown
 from rpcnet._core.balancing.places import Places
-from test_released_api import unpack_release
+from test_released_api import RELEASES, unpack_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.trio]
-RELEASE, JOBS, LONG = "90f23570", range(24), 1000
+RELEASE, JOBS, LONG = RELEASES[-1], range(24), 1000
 PROGRAM = f"""
 import sys
 from pathlib import Path

@@ -16,12 +16,11 @@ from pathlib import Path
 import pytest
 import trio
 from _peer import PATIENCE, config, eventually
-from _releases import EACH_RELEASE
 
 import rpcnet
 from _pki import GOSSIP_KEY, Files, root
 from rpcnet._core.keys.keyring import GossipKey
-from test_released_api import unpack_release
+from test_released_api import LAST_RELEASE, unpack_release
 
 PROGRAM = """
 import sys, rpcnet, trio
@@ -42,7 +41,7 @@ SUBSTITUTE = NEW.variants()[1]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", EACH_RELEASE)
+@pytest.mark.parametrize("release", LAST_RELEASE)
 def test_a_released_node_uses_a_substitute_and_hands_it_to_a_node_that_has_only_the_secret(
     release: str, tmp_path: Path
 ) -> None:
@@ -79,24 +78,3 @@ def test_a_released_node_uses_a_substitute_and_hands_it_to_a_node_that_has_only_
         assert Path(released.stdout.readline().strip()).parent.parent == tmp_path
         trio.run(rotate_and_join, released.stdout.readline().strip())
     assert released.returncode == 0
-
-
-@pytest.mark.release
-def test_a_node_from_before_prefixes_refuses_their_certificates(tmp_path: Path) -> None:
-    unpack_release("567a3fd3", tmp_path)
-    authority = root("keys")
-    own, shared = (
-        Files(tmp_path / name[:3]).write(ca=authority.pem, leaf=authority.leaf(name), keys=GOSSIP_KEY)
-        for name in ("released", "web-*")
-    )
-
-    async def join(seed: str) -> None:
-        with pytest.raises(rpcnet.JoinError, match="has a malformed name"):
-            async with rpcnet.Node("web-1", seeds=[seed], security=shared.security(), config=config()):
-                pass
-
-    command = [sys.executable, "-c", PROGRAM, own.ca, own.cert, own.key, own.gossip]
-    env, pipe = {**os.environ, "RPCNET_ENGINE": "aioquic"}, subprocess.PIPE
-    with subprocess.Popen(command, cwd=tmp_path, env=env, stdin=pipe, stdout=pipe, text=True) as released:
-        released.stdout.readline()
-        trio.run(join, released.stdout.readline().strip())

@@ -20,7 +20,7 @@ from contextlib import suppress
 import attrs
 import pytest
 import trio
-from _caches import KEYS, Caches, Member, simulate
+from _caches import Caches, Member, simulate
 
 import rpcnet
 from examples.p2p_cache.cache import Cache
@@ -256,23 +256,3 @@ def test_a_value_whose_key_is_deleted_during_its_load_is_neither_stored_nor_give
         assert await caches.read_everywhere("key") == {b"new"}
 
     simulate(scenario, nodes=3)
-
-
-def test_older_and_newer_nodes_form_one_cache(older_cache, caplog):
-    async def load() -> bytes:
-        return b"0"
-
-    async def scenario(caches: Caches) -> None:
-        assert {type(caches.holders(key)[0].cache) for key in KEYS} == {Cache, older_cache}
-        for key in KEYS:
-            for member in caches.members:
-                await member.cache.delete(key)
-                assert await member.cache.get_or_load(key, load) == b"0"
-                assert await caches.read_everywhere(key) == {b"0"}
-            async with trio.open_nursery() as nursery:
-                for member in caches.members * 3:
-                    nursery.start_soon(member.cache.incr, key)
-            assert await caches.read_everywhere(key) == {b"9"}
-
-    simulate(scenario, nodes=3, make=[Cache(), older_cache(), Cache()].pop)
-    assert not [record for record in caplog.records if record.levelname == "WARNING"]

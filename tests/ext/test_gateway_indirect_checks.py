@@ -5,11 +5,7 @@ import dataclasses
 import datetime as dt
 import functools
 import json
-import os
 import re
-import subprocess
-import sys
-from pathlib import Path
 from typing import Annotated, Any, ClassVar, NamedTuple
 
 import attrs
@@ -33,7 +29,6 @@ from test_gateway_validators import (
 )
 
 import rpcnet
-from test_released_api import unpack_release
 
 pytestmark = pytest.mark.medium
 
@@ -301,34 +296,3 @@ async def test_trying_inner_objects_does_not_double_the_work_at_each_level():
         value = {"link": {"chain": value}}
     assert isinstance(await arrived(Chain, value), Chain)
     assert len(Chain.runs) < 12**2
-
-
-REMOVING = """
-import pydantic, rpcnet
-from rpcnet.testing import run
-
-class Profile(pydantic.BaseModel):
-    is_admin: bool = pydantic.Field(False, alias="isAdmin")
-    _check = pydantic.model_validator(mode="before")(lambda data: {k: data[k] for k in data if k != "is_admin"})
-
-@rpcnet.service
-class Users:
-    @rpcnet.rpc
-    async def add(self, profile: Profile) -> bool:
-        return profile.is_admin
-
-async def main(cluster):
-    [host] = await cluster.start(services=lambda _: [Users()])
-    print(rpcnet.__file__, await host.node.stub(Users).add(Profile(isAdmin=True)))
-
-run(main)
-"""
-
-
-@pytest.mark.release
-def test_a_removal_by_name_applies_to_the_call_of_a_stub_as_in_0_3_0(tmp_path):
-    unpack_release("567a3fd3", tmp_path)
-    for folder in (tmp_path, Path(rpcnet.__file__).parents[1]):
-        environment = os.environ | {"RPCNET_ENGINE": "aioquic"}
-        printed = subprocess.check_output([sys.executable, "-c", REMOVING], cwd=folder, env=environment, text=True)
-        assert printed == f"{folder / 'rpcnet' / '__init__.py'} False\n"

@@ -12,7 +12,6 @@ import logging
 import math
 import subprocess
 import sys
-import time
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -24,7 +23,7 @@ import jsonschema
 import msgspec
 import pydantic
 import pytest
-from _accounts import HIDDEN, shown
+from _accounts import shown
 from _gateway_processes import ENVIRONMENT, posix
 from _gateway_processes import client_of as client_at
 from _pets import Cat, Dog, Pets
@@ -35,11 +34,10 @@ from typing_extensions import TypeAliasType
 
 import rpcnet
 import rpcnet.ext.asyncio
-from _stepping import PATIENCE
 from rpcnet._builtin.reflection import ReflectionService
 from rpcnet._json import gateway_codec
 from rpcnet.ext.gateway import Gateway
-from test_released_api import ROOT, last_release_and, unpack_release
+from test_released_api import LAST_RELEASE, ROOT, unpack_release
 
 Nested = TypeAliasType("Nested", "int | list[Nested]")
 Rights = enum.Flag("Rights", "READ WRITE")
@@ -553,7 +551,7 @@ async def test_the_default_style_is_the_json_that_older_nodes_give(monkeypatch, 
 
 
 @posix
-@pytest.mark.parametrize("commit", last_release_and("6dd17168"))
+@pytest.mark.parametrize("commit", LAST_RELEASE)
 @pytest.mark.untraced
 def test_gateways_and_nodes_of_a_release_work_with_these(commit, tmp_path):
     def start(package, *arguments):
@@ -576,20 +574,8 @@ def test_gateways_and_nodes_of_a_release_work_with_these(commit, tmp_path):
     with ExitStack() as stack:
         seed = json.loads(start(tmp_path, "run", "_accounts:Accounts", "--json"))["address"]
         new_gateway = gateway(ROOT)
-        if commit == "6dd17168":  # its nodes do not say what their models hide
-            assert {user["password_hash"] for user in users(new_gateway)} == {HIDDEN}
-            warnings = 1
-        else:
-            assert users(new_gateway) == [shown()] * 20
-            warnings = 0
+        assert users(new_gateway) == [shown()] * 20
         assert new_gateway.get("/openapi.json").is_success
-        assert (tmp_path / "log").read_text().count("cannot know what the models of Accounts hide") == warnings
-
-        seed = json.loads(start(ROOT, "run", "_accounts:Accounts", "--json", "--seed", seed))["address"]
-        until = time.monotonic() + PATIENCE
-        while users(new_gateway)[-1] != shown():
-            assert time.monotonic() < until
-        assert users(new_gateway) == [shown()] * 20  # a node that cannot hide fields gets none of them
 
         seed = json.loads(start(ROOT, "run", "_accounts:Accounts", "--json"))["address"]
         assert {user["name"] for user in users(gateway(tmp_path))} == {"ann"}

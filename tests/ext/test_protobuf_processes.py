@@ -13,12 +13,11 @@ from _gateway_processes import ENVIRONMENT, client_of, posix
 from _protobuf import GENERATED
 from _stepping import PATIENCE
 from rpcnet._core.schemas.compatibility import differences
-from test_released_api import unpack_release
+from test_released_api import RELEASES, unpack_release
 
 pytestmark = [pytest.mark.slow, posix]
 
 HERE = Path(__file__).parent
-BEFORE_MESSAGES = "0bb7c212"
 WITHOUT_PROTOBUF = "import sys; sys.modules['google.protobuf'] = None"
 COMMAND = "from rpcnet.__main__ import main; main()"
 
@@ -75,7 +74,7 @@ def node():
 @pytest.fixture(scope="module")
 def release(tmp_path_factory):
     directory = tmp_path_factory.mktemp("release")
-    unpack_release(BEFORE_MESSAGES, directory)
+    unpack_release(RELEASES[-1], directory)
     assert python("import rpcnet; print(rpcnet.__file__)", release=directory).stdout.startswith(str(directory))
     return directory
 
@@ -119,15 +118,9 @@ def test_a_gateway_without_protobuf_serves_messages_and_other_services(node, is_
         assert http.post("/Catalog/echo", json={"request": {"display_name": "a"}}).json() == {"displayName": "a"}
         lines = {"content-type": "application/x-ndjson"}
         stream = http.post("/Catalog/rename", params={"like": "{}"}, content='{"id": 1}', headers=lines)
-        assert stream.is_success is not is_released  # The release takes a stream of messages for a file.
+        assert stream.is_success
         assert http.post("/Greeter/greet", json={"name": "Ann"}).json() == "Hello, Ann"
         assert "Catalog.store.Product" in http.get("/openapi.json").json()["components"]["schemas"]
-
-
-def test_the_commands_of_the_release_see_messages_as_bytes(node, release):
-    assert "echo(request: bytes) -> bytes" in command("schema", "--seed", node, release=release).stdout
-    assert printed("call", "Greeter.greet", "name=Ann", "--seed", node, release=release) == ["Hello, Ann"]
-    assert printed("call", "Catalog.echo", "request=CAc=", "--seed", node, release=release) == ["CAc="]
 
 
 MEMBER = """

@@ -18,7 +18,7 @@ import rpcnet
 from rpcnet._core.codec.typed_arrays import ReceivedParts
 from rpcnet._processes import jobs, pool_seat, supervisor
 from rpcnet.service import Shape
-from test_released_api import last_release_and, unpack_release
+from test_released_api import LAST_RELEASE, unpack_release
 
 pytestmark = [needs_workers, pytest.mark.slow]
 
@@ -283,7 +283,7 @@ with connect_cluster([sys.argv[1]], config=rpcnet.RpcConfig(connect_timeout=60))
 """
 
 
-@pytest.mark.parametrize("commit", last_release_and("cb6e9977"))
+@pytest.mark.parametrize("commit", LAST_RELEASE)
 async def test_a_released_client_waits_for_the_slot_of_a_service(commit, tmp_path_factory):
     unpack_release(commit, release := tmp_path_factory.mktemp("release"))
 

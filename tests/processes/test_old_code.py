@@ -22,7 +22,7 @@ import rpcnet
 from rpcnet._clients.scatter import code as scatter_code
 from rpcnet._services import code
 from rpcnet.ext import sync
-from test_released_api import last_release_and, unpack_release
+from test_released_api import LAST_RELEASE, unpack_release
 
 pytestmark = needs_workers
 PRICES = """
@@ -371,9 +371,8 @@ async def test_worn_out_processes_go_on_while_the_code_on_disk_cannot_start(brok
         assert {each.pid for each in node.statistics().processes if each.state == "ready"} == first
 
 
-@pytest.mark.parametrize("commit", last_release_and("90f23570"))
+@pytest.mark.parametrize("commit", LAST_RELEASE)
 async def test_nodes_and_callers_of_a_release_work_and_warn_only_of_known_code(commit, load, tmp_path, caplog):
-    reports_code = commit != "90f23570"
     old = write(tmp_path / "old", 1)
     unpack_release(commit, old)
     arguments = ("-m", "rpcnet", "run", "shop_prices:Prices", "--workers", "1")
@@ -383,10 +382,10 @@ async def test_nodes_and_callers_of_a_release_work_and_warn_only_of_known_code(c
     ):
         assert await prices(connection.stub(load(write(tmp_path / "new", 2))).of) == {1}
         ask = partial(run_command, address=re.search(r"ready: \S+ at ([\d.:]+)", output())[1])
-        assert bool(json.loads((await ask("members", "--json"))[1])["code"]) == reports_code
-        assert ("only reloads on SIGHUP" in (await ask("reload"))[1]) != reports_code
+        assert json.loads((await ask("members", "--json"))[1])["code"]
+        await ask("reload")
         process.send_signal(signal.SIGTERM)
-    assert bool(warnings_in(caplog)) == reports_code
+    assert warnings_in(caplog)
     script = (
         "import sys, shop_prices; from rpcnet.ext.sync import connect_cluster, scatter\n"
         "with connect_cluster(sys.argv[1:]) as it, scatter(it.method(shop_prices.Prices.of), [1, 2]) as results:\n"

@@ -48,10 +48,6 @@ def install(release, directory):
     [
         (RELEASES[-1], "current", True),
         pytest.param("current", RELEASES[-1], True, marks=pytest.mark.release),
-        pytest.param("78102eb0", "current", True, marks=pytest.mark.release),
-        pytest.param("468156b7", "current", True, marks=pytest.mark.release),
-        pytest.param("90f23570", "current", True, marks=pytest.mark.release),
-        pytest.param("567a3fd3", "current", False, marks=pytest.mark.release),
         ("current", "cb6e9977", False),
     ],
 )

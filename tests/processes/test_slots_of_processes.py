@@ -14,7 +14,7 @@ from _pools import PATIENCE, config, needs_workers, pids, serving, sign, states,
 from _worker_apps import folder
 
 import rpcnet
-from test_released_api import last_release_and, unpack_release
+from test_released_api import LAST_RELEASE, unpack_release
 
 pytestmark = [needs_workers, pytest.mark.slow]
 
@@ -230,7 +230,7 @@ trio.run(main)
 """
 
 
-@pytest.mark.parametrize("commit", last_release_and("567a3fd3"))
+@pytest.mark.parametrize("commit", LAST_RELEASE)
 async def test_a_released_node_and_its_client_share_a_busy_farm(commit, tmp_path_factory, monkeypatch):
     monkeypatch.setenv("RPCNET_SECRET", "a secret for one test only, long enough")
     unpack_release(commit, release := tmp_path_factory.mktemp("release"))
@@ -293,11 +293,7 @@ trio.run(main)
 """
 
 
-@pytest.mark.parametrize(
-    "commit",
-    last_release_and("90f23570", "468156b7"),
-    ids=["without tentative calls", "0.6.0", "last"],
-)
+@pytest.mark.parametrize("commit", LAST_RELEASE)
 async def test_large_jobs_pass_between_a_release_and_a_worker_process(commit, tmp_path_factory, monkeypatch):
     monkeypatch.setenv("RPCNET_SECRET", "a secret for one test only, long enough")
     unpack_release(commit, release := tmp_path_factory.mktemp("release"))

@@ -16,7 +16,7 @@ import rpcnet
 import rpcnet.ext.asyncio
 import rpcnet.ext.sync
 from rpcnet._net.rpc import sealed_parts
-from test_released_api import last_release_and, unpack_release
+from test_released_api import LAST_RELEASE, unpack_release
 
 if sys.platform != "linux":
     pytest.skip("reads /proc", allow_module_level=True)
@@ -142,7 +142,7 @@ with sync.connect(sys.argv[1], config=rpcnet.RpcConfig(connect_timeout=60, silen
 """
 
 
-@pytest.mark.parametrize("commit", last_release_and("cb6e9977"), ids=["without sharing", "last"])
+@pytest.mark.parametrize("commit", LAST_RELEASE)
 async def test_nodes_and_clients_of_a_release_get_the_same_results(commit, tmp_path):
     unpack_release(commit, tmp_path)
     data, released = DATA[:20_000], partial(command, directory=tmp_path, environment={"RPCNET_ENGINE": "aioquic"})

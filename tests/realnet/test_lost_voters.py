@@ -13,7 +13,7 @@ import time
 import pytest
 
 from rpcnet._core.membership.members import node_id_of
-from test_released_api import unpack_release
+from test_released_api import RELEASES, unpack_release
 
 RPCNET = [sys.executable, "-m", "rpcnet"]
 SETTLED = 10
@@ -52,7 +52,7 @@ class Agents:
         return output
 
 
-@pytest.fixture(params=["current", "cb6e9977"])
+@pytest.fixture(params=["current", RELEASES[-1]])
 def agents(request, tmp_path):
     agents = Agents(tmp_path)
     if request.param != "current":
