@@ -147,7 +147,7 @@ async def compare_contracts(session: ClientSession, target: Target, method: Meth
     """Ask the server for its description of a method, and store whether it is compatible. A checkpoint."""
     if len(session.verdicts) >= _MAX_VERDICTS:
         session.verdicts.clear()
-    session.verdicts[method.number, target.schema] = await _compare(session, target, method, timeout_ms)
+    session.verdicts[method.number, target.schema] = await _compare(session, target, timeout_ms)
 
 
 async def explain_refusal(
@@ -169,17 +169,9 @@ async def explain_refusal(
     return Incompatible(session, error, Limit(_NO_CALL, _version(session, target), reason, Status.INVALID_ARGUMENT))
 
 
-async def _compare(session: ClientSession, target: Target, method: MethodEntry, timeout_ms: int) -> Limit:
+async def _compare(session: ClientSession, target: Target, timeout_ms: int) -> Limit:
     """Compare the server's description of a method with the caller's, and return which calls the server accepts."""
     version = _version(session, target)
-    if target.contract is not None and target.contract.asks_for_json:
-        # This caller wants results as JSON, which older servers cannot write. So every server must be checked here,
-        # even if its contract is equal. For that, `target.schema` has a suffix, which makes it differ from any hash.
-        if ("rpcnet.Reflection", "describe_json") not in session.methods:
-            return Limit(_NO_CALL, version, "its version of rpcnet cannot answer with JSON")
-        if method.schema == target.contract.hashes[target.name[1]]:  # the hash without the suffix
-            return Limit(ANY_NUMBER, version, "")
-
     theirs = await _describe(session, target, timeout_ms)
     if theirs is None:
         return Limit(ANY_NUMBER, version, "")  # the server has no reflection

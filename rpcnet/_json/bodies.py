@@ -12,8 +12,8 @@ The body of a result is JSON text inside a CBOR tag, or plain data after the mar
 
 The rules of this file:
 
-* The body of any other request starts as a CBOR array, whereas the head is a CBOR string. So an older node refuses a
-  JSON call instead of misreading it, and a worker process recognizes a JSON call without help from its node.
+* The body of any other request starts as a CBOR array, whereas the head is a CBOR string. So a worker process
+  recognizes a JSON call without help from its node.
 * JSON is marked as such, so neither side can take an ordinary value for JSON, whatever middleware has returned.
 """
 

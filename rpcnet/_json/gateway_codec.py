@@ -97,7 +97,6 @@ def inputs_with_messages(method: MethodSchema) -> frozenset[str]:
 class _JsonContract(Contract):
     """A contract with one method, whose codec is a :class:`GatewayCodec` instead of the ordinary one."""
 
-    asks_for_json = True
     _make: functools.partial[GatewayCodec] = attrs.field(kw_only=True)
 
     def _compile(self, max_depth: int, max_bytes: int, engine: Engine | None) -> Mapping[str, MethodCodec]:

@@ -45,15 +45,12 @@ class RequestReader:
         method: the description of the method.
         values: converts the values of its types.
         described: the description of its JSON, which says which parameters the node reads itself (``as_json``).
-        fills_gaps: whether the node can apply its own default for an argument that is omitted before a given one.
     """
 
-    def __init__(self, method: MethodSchema, values: Values, described: JsonMethod, *, fills_gaps: bool) -> None:
+    def __init__(self, method: MethodSchema, values: Values, described: JsonMethod) -> None:
         self._method = method
         self._values = values
         self._aliases = described.aliases
-        self._gap = Omitted.OMITTED if fills_gaps else ABSENT
-        """The marker to send for an omitted argument with an unknown default. With ``ABSENT``, that is an error."""
         self._as_json = {parameter.name for parameter in method.parameters if parameter.name in described.as_json}
         """The names of the parameters that the node reads itself."""
         # A default in the description is not JSON data, so it cannot replace an argument that stays JSON.
@@ -82,7 +79,7 @@ class RequestReader:
             name: value if name in self._as_json else convert_argument(convert, value, name, method)
             for name, value in data.items()
         }
-        return in_order(arguments, self._parameters, self._gap)
+        return in_order(arguments, self._parameters, Omitted.OMITTED)
 
     def _by_name(self, pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
         """Return values by the names of their parameters, given keys that may be aliases. No name may occur twice."""
@@ -118,7 +115,7 @@ class RequestReader:
             return convert_argument(convert, text, name, self._shown)
 
         arguments = {name: argument(name, text) for name, text in self._by_name(pairs).items()}
-        return in_order(arguments, self._parameters, self._gap)
+        return in_order(arguments, self._parameters, Omitted.OMITTED)
 
     def from_line(self, line: bytes, max_depth: int) -> Any:
         """Return one item of the stream of requests."""

@@ -56,7 +56,7 @@ from typing import Any
 
 from rpcnet._core.codec.collisions import MAX_COLLISIONS, Colliding, check_elements, check_keys
 from rpcnet._core.codec.durations import duration_text, read_duration
-from rpcnet._core.schemas.schema import ABSENT, MethodSchema, TypeSchema, every_type
+from rpcnet._core.schemas.schema import MethodSchema, TypeSchema, every_type
 from rpcnet._core.schemas.wire_forms import Side, show
 from rpcnet._types.arrays import ELEMENTS, is_array, nested_lists, python_number
 from rpcnet._types.fields import UNSET_KEY
@@ -170,9 +170,7 @@ class Values:
         method: the node's description of the method.
         for_programs: whether programs write and read the JSON, as through a gateway, instead of a person. Some
             languages only have 64-bit floats, so the elements of float arrays may then be rounded to the array's type.
-            And objects in results have exactly the fields that the description lists.
         classes: the other ways in which input may write a class, such as with aliases, by the name of the class.
-        has_bare_unions: whether results show the members of unions without their tags.
         frames: functions that convert an encoded data frame to plain data, by the ``format`` of its type.
         messages: functions that serialize the JSON data of a protobuf message, by the full name of the message. They
             raise ``ValueError`` for invalid data.
@@ -184,14 +182,12 @@ class Values:
         *,
         for_programs: bool = False,
         classes: Mapping[str, JsonClass] | None = None,
-        has_bare_unions: bool = False,
         frames: Mapping[str, Callable[[Any], Any]] | None = None,
         messages: Mapping[str, Callable[[Any], bytes]] | None = None,
     ) -> None:
         self._frames = frames or {}
         self._messages = messages or {}
         self._classes = classes or {}
-        self._has_bare_unions = has_bare_unions
         self._side = Side("server", method)
         """Looks up the classes and enums in the method's description."""
         self._for_programs = for_programs
@@ -623,9 +619,6 @@ class Values:
 
     def _class_to_json(self, value: dict[Any, Any], kind: TypeSchema) -> dict[str, Any]:
         fields = self._side.named(kind).fields
-        if self._for_programs:  # Fill in the defaults, which a pydantic model omits for fields that were never set.
-            present = ((field, value.get(field.name, field.default)) for field in fields)
-            return {field.name: self.to_json(item, field.type) for field, item in present if item is not ABSENT}
         types = {field.name: field.type for field in fields}
         return {
             _key_text(plain(name)): self.to_json(item, types.get(name, self._side.named(kind).extra or _ANY))
@@ -637,8 +630,7 @@ class Values:
         if kind.tags:
             match value:
                 case [str() as tag, inner] if tag in kind.tags:
-                    member = self.to_json(inner, kind.items[kind.tags.index(tag)])
-                    return member if self._has_bare_unions else [tag, member]
+                    return [tag, self.to_json(inner, kind.items[kind.tags.index(tag)])]
             return plain(value)
         for member in kind.items:  # Without tags, the members differ in their types on the wire.
             if type(value) in _WIRE_TYPES.get(member.type, ()):

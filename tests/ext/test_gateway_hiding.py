@@ -17,8 +17,7 @@ from _sites import LINES, call, client_of, events_of, in_asyncio, in_both_styles
 
 import rpcnet
 import rpcnet.ext.asyncio
-from rpcnet._builtin.reflection import ReflectionService
-from rpcnet.ext.gateway import Gateway, _catalog
+from rpcnet.ext.gateway import Gateway
 
 pytestmark = pytest.mark.medium
 
@@ -160,78 +159,6 @@ async def test_every_default_works(style):
         assert await call(http, "/Accounts/plan", page=2) == expected
         assert (await call(http, "/Accounts/plan", tags=["a"]))["tags"] == ["k", "a", "1"]
         assert await call(http, "/Accounts/greet", times=3) == "ann 6 6 3"
-
-
-@rpcnet.service(name="People")
-class OlderPeople:
-    @rpcnet.rpc
-    async def find(self, name: str) -> User:
-        return ANN
-
-    @rpcnet.rpc
-    async def count(self) -> int:
-        return 1
-
-
-@rpcnet.service
-class People:
-    @rpcnet.rpc
-    async def find(self, number: int) -> User:
-        return ANN
-
-
-@pytest.mark.slow
-@in_asyncio
-async def test_a_client_cannot_choose_a_node_that_hides_nothing_by_its_arguments(monkeypatch):
-    describe_json = ReflectionService.describe_json
-
-    async def unless_older(self, name: str, style: str):
-        if self._definitions[name].contract is OlderPeople:
-            raise rpcnet.Unimplemented("no such method")
-        return await describe_json(self, name, style)
-
-    monkeypatch.setattr(ReflectionService, "describe_json", unless_older)
-    async with (
-        site(People(), "rpcnet") as (http, node),
-        rpcnet.ext.asyncio.Node(bind="127.0.0.1:0", services=[OlderPeople()], seeds=[node.address]),
-    ):
-        while (await http.post("/People/count", json={})).is_error:  # noqa: ASYNC110 - only the older node has it
-            await asyncio.sleep(0.01)
-        assert await call(http, "/People/find", number=1) == shown()
-        assert "no parameter 'name'" in await refusal(http, "/People/find", name="ann")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("fails", [False, True])
-@in_asyncio
-async def test_a_new_gateway_uses_no_older_node_before_all_have_described_themselves(monkeypatch, caplog, fails):
-    describe_json, may_answer = ReflectionService.describe_json, trio.Event()
-
-    async def late(self, name: str, style: str):
-        if self._definitions[name].contract is OlderPeople:
-            raise rpcnet.Unimplemented("no such method")
-        if fails and not may_answer.is_set():
-            raise rpcnet.DeadlineExceeded("the node is busy")
-        await may_answer.wait()
-        return await describe_json(self, name, style)
-
-    monkeypatch.setattr(ReflectionService, "describe_json", late)
-    monkeypatch.setattr(_catalog, "_RETRY_INTERVAL", 0)
-    async with (
-        site(People(), "rpcnet") as (http, node),
-        rpcnet.ext.asyncio.Node(bind="127.0.0.1:0", services=[OlderPeople()], seeds=[node.address]),
-    ):
-        while sum("People" in one.services and one.is_usable for one in node.registry.nodes()) < 2:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-        first = asyncio.create_task(http.post("/People/find", json={"name": "ann"}))
-        while "runs an older rpcnet" not in caplog.text:  # noqa: ASYNC110 - the log has no event
-            await asyncio.sleep(0.01)
-        headers = {} if fails else {"connect-timeout-ms": "100"}
-        second = await http.post("/People/find", json={"name": "ann"}, headers=headers)
-        may_answer.set()
-        assert ((await first).status_code, second.status_code) == ((503, 503) if fails else (400, 504))
-        assert await call(http, "/People/find", number=1) == shown()
-        assert await call(http, "/People/count") == 1
 
 
 class Errors:

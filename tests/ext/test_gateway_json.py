@@ -34,7 +34,6 @@ from typing_extensions import TypeAliasType
 
 import rpcnet
 import rpcnet.ext.asyncio
-from rpcnet._builtin.reflection import ReflectionService
 from rpcnet._json import gateway_codec
 from rpcnet.ext.gateway import Gateway
 from test_released_api import LAST_RELEASE, ROOT, unpack_release
@@ -520,10 +519,7 @@ class Mirror:
 
 @pytest.mark.slow
 @in_asyncio
-async def test_the_default_style_is_the_json_that_older_nodes_give(monkeypatch, caplog):
-    async def unknown(self, name: str, style: str):
-        raise rpcnet.Unimplemented("no such method")
-
+async def test_a_request_may_skip_an_argument_whose_default_is_not_json(caplog):
     async def exchange(style):
         async with site(Mirror(), style) as (http, _):
             gap = await http.post("/Mirror/echo", json={"value": value, "times": 2})
@@ -537,16 +533,9 @@ async def test_the_default_style_is_the_json_that_older_nodes_give(monkeypatch, 
         "points": [{"x": 1}],
         "anything": [1.5],
     }
-    new = await exchange("rpcnet")
-    assert caplog.text == ""
-    monkeypatch.setattr(ReflectionService, "describe_json", unknown)
-    old = await exchange("rpcnet")
-    assert (old[0], old[1], new[1]) == (new[0], 400, 200)
-    assert caplog.text.count("cannot know what the models of Mirror hide") == 1
-    for document, allows_gap in ((old[2], False), (new[2], True)):
-        request = {"value": new[0][0]}
-        assert fits(document, "/Mirror/echo", request, is_request=True)
-        assert fits(document, "/Mirror/echo", request | {"times": 2}, is_request=True) is allows_gap
+    events, status, document = await exchange("rpcnet")
+    assert (status, caplog.text) == (200, "")
+    assert fits(document, "/Mirror/echo", {"value": events[0], "times": 2}, is_request=True)
     assert (await exchange("fastapi"))[0][0]["pets"] == [CAT, DOG]
 
 

@@ -32,7 +32,7 @@ import keyword
 import re
 import types
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, ClassVar
+from typing import Any
 
 import attrs
 
@@ -161,11 +161,6 @@ class Contract:
     """A cache of the results of :meth:`codecs`, by its arguments."""
     _described: Mapping[str, Mapping[str, Any]] | None = None
     """The descriptions of the methods, if a server has provided them; otherwise they come from ``definition``."""
-    asks_for_json: ClassVar[bool] = False
-    """Whether its calls ask the server to answer with JSON, which older servers cannot; see ``_json/bodies.py``.
-
-    Only the subclass in ``_json/gateway_codec.py`` sets this.
-    """
 
     def codecs(self, max_depth: int, max_bytes: int, engine: Engine | None = None) -> Mapping[str, MethodCodec]:
         """Return the codec of each method, by name. ``engine`` is the native codec, from ``native_codec()``."""

@@ -8,10 +8,6 @@ For example, the first request for ``Shop.order`` finds two workers, and starts 
 has ``order(item)`` of version 1 and the other has ``order(item, count)`` of version 2, there are two versions, and
 version 2 is tried first. Later requests use these descriptions without asking.
 
-Apart from the version of its service, a node also has a release of rpcnet. A *current node* serializes its results as
-JSON itself, and so leaves out the fields and secrets that its models hide. An *older node* runs an rpcnet that cannot
-do so. So older nodes are avoided where possible; see ``Catalog._methods``.
-
 The rules of this file:
 
 * A name that is not exposed is never looked up, and only exposed methods get a stub.
@@ -85,14 +81,10 @@ def _checked_name(name: object) -> str:
 
 
 class _Rank(NamedTuple):
-    """The key for sorting the versions of a service. The highest rank is tried first.
-
-    Among versions with equal numbers, current nodes come before older nodes, and then the latest description is first.
-    """
+    """The key for sorting the versions of a service. The highest rank is tried first."""
 
     number: int
     """The version number that the service declares."""
-    is_of_current_node: bool
     appearance: int
     """Counts up with each new description that the gateway gets."""
 
@@ -102,8 +94,8 @@ class _Version:
     """One version of a service."""
 
     description: Mapping[str, Any]
-    json: Mapping[str, Any] | None
-    """The description of the service's JSON; None for an older node."""
+    json: Mapping[str, Any]
+    """The description of the service's JSON."""
     rank: _Rank
     methods: Mapping[str, Method]
     """The exposed methods."""
@@ -127,15 +119,14 @@ class Catalog:
         _retry_at    has failed to answer        to `_asking`, at the first `_refresh` after its retry is due
         _described   has answered                never; a renewal only replaces its description
 
-    Requests need this information by service. So after each change, ``_sort_versions`` derives ``_versions``,
-    ``_running`` and ``_incomplete`` from the three dicts. A service can be both running and incomplete.
+    Requests need this information by service. So after each change, ``_sort_versions`` derives ``_versions`` and
+    ``_running`` from ``_described``.
     """
 
     def __init__(self, cluster: rpcnet.ClusterClient, exposure: Exposure, style: Style) -> None:
         self._style = style
         self._context = copy_context()
         """The context variables for the background tasks, which must not inherit those of a request."""
-        self._has_warned = False
         self._cluster = cluster
         # `passed` removes the wrapper through which asyncio uses a Trio object. Each request reads the registry, and
         # the wrapper is too slow for that.
@@ -158,8 +149,6 @@ class Catalog:
         """The versions of each service, in the order in which to try them."""
         self._running: set[str] = set()
         """The services with a worker in ``_described``. Other services in ``_versions`` have lost their workers."""
-        self._incomplete: set[str] = set()
-        """The services with a worker in ``_asking`` or ``_retry_at``, which may have a version that is not known."""
         self._slots = asyncio.Semaphore(_AT_ONCE)
         """Limits how many workers are asked for their first description concurrently."""
         self._appearances = itertools.count()
@@ -180,7 +169,7 @@ class Catalog:
             complete: whether to wait for new workers and renewed descriptions, even if some versions are known.
 
         Raises:
-            NoWorkers: no worker has ever described the service, or only older nodes have so far.
+            NoWorkers: no worker has ever described the service.
         """
         if complete:
             await self._renew_oldest()
@@ -192,33 +181,11 @@ class Catalog:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         if service not in self._versions:
             raise rpcnet.NoWorkers(f"no worker has described {service}")
-        usable = self._methods(service, method)
-        # An empty list would mean that the method does not exist. But `_methods` also returns an empty list if the
-        # first version is from an older node, and another worker, which may be a current node, has not answered yet.
-        if not usable and any(method in version.methods for version in self._versions[service]):
-            raise rpcnet.NoWorkers(f"only older nodes have described {service}, and they hide nothing")
-        return usable
+        return self._methods(service, method)
 
     def _methods(self, service: str, method: str) -> list[Method]:
-        """Return the versions of a method that requests may use.
-
-        The gateway converts the results of an older node itself, and can hide nothing in them. So a request must not
-        reach an older node while a current node has the same version of the service.
-        """
-        versions = [version for version in self._versions[service] if method in version.methods]
-        if len(versions) > 1:
-            # Drop the versions of older nodes if current nodes have the same version number. Otherwise a client could
-            # get hidden fields, by sending arguments that only the older nodes accept.
-            current_numbers = {version.rank.number for version in versions if version.rank.is_of_current_node}
-            versions = [
-                version
-                for version in versions
-                if version.rank.is_of_current_node or version.rank.number not in current_numbers
-            ]
-        if service in self._incomplete:
-            # Stop at the first older node, because a worker that has not answered yet may be a current node.
-            versions = list(itertools.takewhile(lambda version: version.rank.is_of_current_node, versions))
-        return [version.methods[method] for version in versions]
+        """Return the known versions of a method."""
+        return [version.methods[method] for version in self._versions[service] if method in version.methods]
 
     def other_workers(self, method: Method) -> list[rpcnet.NodeInfo]:
         """Return the workers of a method's service that have not described this version; empty if no worker has."""
@@ -234,10 +201,7 @@ class Catalog:
         return [node for node in self._nodes if service in node.services and node.is_usable and node.id not in own_ids]
 
     async def newest(self) -> list[Method]:
-        """Return the newest version of every exposed method, sorted by name, for the OpenAPI document.
-
-        No call is routed by this list, so unlike ``_methods``, it does not leave out older nodes.
-        """
+        """Return the newest version of every exposed method, sorted by name, for the OpenAPI document."""
         await self._renew_oldest()
         self._refresh()
         if self._asking:
@@ -336,17 +300,13 @@ class Catalog:
             self._sort_versions()
 
     async def _describe(self, worker: _Worker) -> _Version:
-        """Fetch a worker's two descriptions of its service: the schemas, and their JSON, which older nodes lack."""
+        """Fetch a worker's two descriptions of its service: the schemas, and their JSON."""
         async with rpcnet.ext.asyncio.timeout(_DESCRIBE_TIMEOUT):
             reflection = passed(self._cluster).stub(rpcnet.Reflection, node=worker.node_id)
             # The application's middleware is meant for the calls of users, and might ask for a user's token.
             call = self._cluster._call_without_middleware  # noqa: SLF001 - a part of the same package
             description = await call(reflection.describe, worker.service)
-            try:
-                json = await call(reflection.describe_json, worker.service, self._style.value)
-            except rpcnet.Unimplemented:
-                json = None
-                self._warn_of_older_node(worker)
+            json = await call(reflection.describe_json, worker.service, self._style.value)
         return self._version(worker.service, description, json)
 
     async def _ask(self, worker: _Worker) -> None:
@@ -360,17 +320,7 @@ class Catalog:
         self._asking.pop(worker, None)
         self._sort_versions()
 
-    def _warn_of_older_node(self, worker: _Worker) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            log.warning(
-                "node %s runs an older rpcnet, so the gateway cannot know what the models of %s hide: clients may get "
-                "excluded fields and secrets in full. Upgrade the nodes; this is only logged once",
-                worker.node_id,
-                worker.service,
-            )
-
-    def _version(self, name: str, description: Mapping[str, Any], json: Mapping[str, Any] | None) -> _Version:
+    def _version(self, name: str, description: Mapping[str, Any], json: Mapping[str, Any]) -> _Version:
         """Return the version for a worker's description of a service. Equal descriptions share one version."""
         for known in self._versions.get(name, ()):
             if known.description == description and known.json == json:
@@ -378,13 +328,13 @@ class Catalog:
         service = read_service(description)
         if service.name != name or any(method.service != name for method in service.methods.values()):
             raise Unreadable(f"the node was asked for {name}, but describes another service")
-        json_service = None if json is None else read_json_service(json)
+        json_service = read_json_service(json)
         methods = {
             method: Method(self._cluster, schema, description["methods"][method], json_service, self._style)
             for method, schema in service.methods.items()
             if self._exposure.includes(name, method)
         }
-        rank = _Rank(service.version, is_of_current_node=json is not None, appearance=next(self._appearances))
+        rank = _Rank(service.version, next(self._appearances))
         return _Version(description, json, rank, methods)
 
     def _sort_versions(self) -> None:
@@ -393,7 +343,6 @@ class Catalog:
         for worker, version in self._described.items():
             running.setdefault(worker.service, set()).add(version)
         self._running = set(running)
-        self._incomplete = {worker.service for worker in (*self._asking, *self._retry_at)}
         # A service that has lost all its workers is not in `running`, and so keeps its last versions.
         for service, versions in running.items():
             self._versions[service] = sorted(versions, key=lambda version: version.rank, reverse=True)

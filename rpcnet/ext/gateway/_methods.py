@@ -3,14 +3,12 @@
 The gateway has no code of the services. It builds a :class:`Method` from the description that a node gives of the
 method. During an upgrade, nodes may give different descriptions, and each of these is one *version*.
 
-There are three ways in which a result becomes JSON:
+There are two ways in which a result becomes JSON:
 
 * Usually, the node serializes results and errors as JSON, and the gateway passes that text on as a ``JsonText``. Models
   such as pydantic's can hide fields and secrets, and only a process that has their classes knows what to hide.
 * If the client has middleware that sees results, the node's JSON is parsed into plain data for that middleware. The
   gateway then serializes this data again.
-* An *older node* runs an rpcnet that cannot serialize JSON. Its values are converted here, according to its
-  description of the method, and nothing is hidden.
 """
 
 from __future__ import annotations
@@ -24,10 +22,8 @@ from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._clients.targets import Target
 from rpcnet._core.balancing.versions import Limit
 from rpcnet._core.calls.bodies import encode_metadata
-from rpcnet._core.schemas.contracts import described_service
 from rpcnet._core.schemas.schema import MethodSchema
 from rpcnet._json.gateway_codec import JSON_FIELDS, JsonText, json_contract
-from rpcnet._json.older_nodes import json_service_of
 from rpcnet._json.requests import RequestReader
 from rpcnet._json.services import JsonService
 from rpcnet._json.styles import Style
@@ -46,7 +42,7 @@ class Method:
         cluster: the client that makes the calls.
         description: the method's schema, from reflection.
         data: the same schema as plain data.
-        service: the node's description of how the service's values look as JSON; None for an older node.
+        service: the node's description of how the service's values look as JSON.
         style: which conventions the JSON follows, rpcnet's or FastAPI's.
     """
 
@@ -55,39 +51,29 @@ class Method:
         cluster: rpcnet.ClusterClient,
         description: MethodSchema,
         data: Mapping[str, Any],
-        service: JsonService | None,
+        service: JsonService,
         style: Style,
     ) -> None:
         self.description = description
         self.shape = Shape(description.shape)
         self.style = style
-        self.is_of_older_node = service is None
-        self.service: JsonService = service or json_service_of(description, style)
+        self.service = service
         self.json = self.service.methods[description.name]
         """The JSON schemas of the method's parameters, result and errors."""
-        # `for_programs` makes the objects in results have exactly the described fields. `has_bare_unions` shows the
-        # members of unions without their tags.
-        self.values = Values(
-            description, for_programs=True, classes=self.service.classes, has_bare_unions=style is Style.FASTAPI
-        )
-        """Converts between JSON data and the method's values."""
+        self.values = Values(description, for_programs=True, classes=service.classes)
 
-        # The functions that turn the parts of a request into arguments. For `f(a=1, b=2)`, a request may give only `b`.
-        # `fills_gaps` says that the node fills the gap at `a` with its own default, which older nodes cannot do.
-        reader = RequestReader(description, self.values, self.json, fills_gaps=not self.is_of_older_node)
+        # The functions that turn the parts of a request into arguments.
+        reader = RequestReader(description, self.values, self.json)
         self.signature = reader.signature
         self.arguments_from_body = reader.from_body
         self.arguments_from_query = reader.from_query
         self.item_from_line = reader.from_line
 
-        # Create the stub. Unless the node is older, its calls ask for the results as JSON text.
-        if self.is_of_older_node:
-            self._contract = described_service(data)
-        else:
-            # With `parses`, a result is plain data for the client's middleware, instead of a `JsonText`.
-            # `as_json` names the parameters whose JSON the node reads itself.
-            parses = cluster._caller.shows_results  # noqa: SLF001 - a part of the same package
-            self._contract = json_contract(data, style, self.json.as_json, values=self.values, parses=parses)
+        # Create the stub, whose calls ask for the results as JSON text.
+        # With `parses`, a result is plain data for the client's middleware, instead of a `JsonText`.
+        # `as_json` names the parameters whose JSON the node reads itself.
+        parses = cluster._caller.shows_results  # noqa: SLF001 - a part of the same package
+        self._contract = json_contract(data, style, self.json.as_json, values=self.values, parses=parses)
         self._without_metadata: Any = getattr(cluster.stub(self._contract), description.name)
         """The method of the stub, which sends no metadata."""
         client: rpcnet.ClusterClient = passed(cluster)
@@ -138,14 +124,12 @@ class Method:
         if type(result) is JsonText:
             return result.text
         with JsonBudget(self.description.full_name):
-            # The result of an older node must be converted. Any other result was parsed from JSON, and is plain data.
-            data = self.values.to_json(result, self.description.result) if self.is_of_older_node else result
-            return json_text(data, self.style)
+            return json_text(result, self.style)  # The result was parsed from JSON, and is plain data.
 
     def explained(self, error: rpcnet.ApplicationError) -> Exception:
         """Convert an error that the method declares into the error for the HTTP client, with its fields as JSON."""
         fields = vars(error).get(JSON_FIELDS)
-        if fields is None:  # The node has not converted the fields.
+        if fields is None:  # The error comes from middleware of the client, and not from the node.
             declared = self.description.errors[type(error).__name__].fields
             with JsonBudget(self.description.full_name):
                 fields = {field.name: self.values.to_json(getattr(error, field.name), field.type) for field in declared}

@@ -13,9 +13,9 @@ from __future__ import annotations
 import hashlib
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
-from rpcnet._core.schemas.schema import ABSENT, FieldSchema
+from rpcnet._core.schemas.schema import FieldSchema
 from rpcnet._json.requests import is_json_in_query
 from rpcnet._json.schemas import Schema, adopt, choice_schema, key_of, object_schema, reference
 from rpcnet._json.styles import Style
@@ -247,24 +247,4 @@ class _Operation:
         parameters = self._description.parameters
         keys = self._keys
         properties = {keys[field.name]: self._adopted(self._json.parameters[field.name]) for field in parameters}
-        schema = object_schema(properties, [keys[field.name] for field in parameters if field.required], is_input=True)
-        return _with_gaps(schema, parameters) if self._method.is_of_older_node else schema
-
-
-def _with_gaps(schema: Schema, parameters: Iterable[FieldSchema]) -> Schema:
-    """Add to the schema of a body that a request for a node with an older rpcnet must not skip arguments.
-
-    Arguments are sent by position, and such a node cannot fill in a skipped argument. So if a request gives a later
-    argument, it must also give each earlier argument whose default only the node knows.
-
-    The methods of such a node have no aliases, so the keys in ``schema`` are the names of the parameters.
-    """
-    needed: list[str] = []  # The earlier parameters whose defaults only the node knows.
-    for field in parameters:
-        if needed and field.required:
-            schema["required"] = list(dict.fromkeys([*schema["required"], *needed]))
-        elif needed:
-            schema.setdefault("dependentRequired", {})[field.name] = list(needed)
-        if not field.required and field.default is ABSENT:
-            needed.append(field.name)
-    return schema
+        return object_schema(properties, [keys[field.name] for field in parameters if field.required], is_input=True)
