@@ -394,9 +394,7 @@ class WaitingCalls:
         # `slots_of` creates the entry in `session.slots` on first use, if the node has announced slots.
         if entry is not None and (slots := session.slots.get(entry.number) or session.slots_of(entry)) is not None:
             return slots
-        # The method has no slots there. A node that is new enough to announce slots therefore takes every call.
-        is_known = entry is not None and session.peer_hello is not None and session.peer_hello.knows_slots
-        return Reach.UNLIMITED if is_known else Reach.UNANNOUNCED
+        return Reach.UNANNOUNCED if entry is None else Reach.UNLIMITED  # Without slots, a method takes every call.
 
     def is_draining(self, node: NodeInfo) -> bool:
         """Return whether a node is still connected, but takes no new calls."""

@@ -45,7 +45,6 @@ _DRAINED = "it did not end within drain_timeout"
 class _OwnSession:
     """Stands in for the connection of one run, and records the answer instead of sending it; see ``CallSession``."""
 
-    knows_unset = True
     wants_tracebacks = False
 
     def __init__(self, name: str, node_id: str, address: str) -> None:

@@ -234,7 +234,7 @@ class Forwarder:
             "" if member is None else member.id,
             {} if member is None else {_plain(key): _plain(value) for key, value in member.tags.items()},
             session.peer_address,
-            session.knows_unset,
+            True,  # noqa: FBT003 - see CallHeader.unused
             session.wants_tracebacks,
             call.note[:],  # The slice turns the named tuple into a plain tuple.
         )

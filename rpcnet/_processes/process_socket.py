@@ -127,8 +127,8 @@ class CallHeader(NamedTuple):
     peer_id: str
     peer_tags: dict[str, str]
     peer_address: str
-    knows_unset: bool
-    """Whether the caller's version understands the extra key with which an encoded model lists its unset fields."""
+    unused: bool
+    """Keeps the positions of the later fields, which a node of 0.12.0 sends as a tuple."""
     wants_tracebacks: bool
     note: tuple[int, bool] = (UNKNOWN_DEPTH, False)
     """The fields of the call's ``Note``. A node of version 1 sends none."""

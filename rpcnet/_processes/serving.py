@@ -81,7 +81,6 @@ class ForwardedSession:
         self.peer_name = header.peer_name
         self.peer_id = header.peer_id
         self.peer_address = header.peer_address
-        self.knows_unset = header.knows_unset
         self.wants_tracebacks = header.wants_tracebacks
 
     def answer(self, call: IncomingCall, body: bytes) -> None:

@@ -162,7 +162,7 @@ class Driver:
         if self.link.is_client:
             confirm = encode_frame(FrameKind.CONFIRM, self.any_call_on_a_lane(), method)
             return confirm if below(2) else encode_offer(method, Offer(calls, *rest, early=WILD[below(len(WILD))]))
-        demand = encode_demand(method, Demand(calls, *rest, upload=(None, 0.0, 0.2, 1e9)[below(4)]))
+        demand = encode_demand(method, Demand(calls, *rest, upload=(0.0, 0.0, 0.2, 1e9)[below(4)]))
         numbers = [number for number, call in self.running.items() if call.is_tentative]
         confirm = encode_frame(FrameKind.CONFIRM, [*numbers, below(256)][below(len(numbers) + 1)], method)
         body = CODECS["blob"].encode_arguments(ARGUMENTS["blob"][0], {})

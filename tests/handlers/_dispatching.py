@@ -41,7 +41,6 @@ class Session:
     peer_name: str = "peer"
     peer_id: str = ""
     peer_address: str = "127.0.0.1:1"
-    knows_unset: bool = True
 
     def answer(self, call: IncomingCall, body: bytes) -> None:
         self._end(call, CODEC.decode_result(body))

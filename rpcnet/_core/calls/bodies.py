@@ -373,12 +373,6 @@ class Hello:
     """Whether the sender wants tracebacks of failed handlers."""
     two_way: bool = False
     """Whether the sender understands the frame ``TWO_WAY``, with which the side that dialled offers to take calls."""
-    holds_calls: bool = True
-    """Whether the sender holds a call that arrives before its caller's HELLO, until that HELLO has arrived."""
-    knows_unset: bool = True
-    """Whether the sender understands the CBOR key that lists the fields of a model that were never set."""
-    knows_slots: bool = True
-    """Whether the sender announces the slots of its methods, so that a method without slots takes every call."""
     knows_notes: bool = True
     """Whether the sender reads the *notes* of calls (``notes.py``). Such a sender also resends its own calls to another
     node when they are handed back, unless their notes say otherwise."""
@@ -408,9 +402,8 @@ def encode_hello(hello: Hello) -> bytes:
         "window": hello.stream_window_bytes,
         "tb": hello.tracebacks,
         "two_way": hello.two_way,
-        "holds": hello.holds_calls,
-        "unset": hello.knows_unset,
-        "slots": hello.knows_slots,
+        # A peer of 0.12.0 falls back on older behaviour without these three fields.
+        **dict.fromkeys(("holds", "unset", "slots"), True),
         "notes": hello.knows_notes,
         "parts": hello.keeps_parts,
         "silence": 0 if hello.max_silence is None else timeout_to_wire(hello.max_silence),
@@ -444,7 +437,7 @@ def decode_hello(body: bytes) -> Hello:
 
 
 def _decode_hello(body: bytes) -> Hello:
-    """Decode a HELLO without the cache. The fields in ``more`` are optional, because older versions lack them."""
+    """Decode a HELLO without the cache. The fields in ``more`` are optional."""
     match _decode_control(body, "HELLO"):
         case {
             "min": int() as low,
@@ -477,9 +470,6 @@ def _decode_hello(body: bytes) -> Hello:
                 stream_window_bytes=window,
                 tracebacks=tracebacks,
                 two_way=more.get("two_way") is True,
-                holds_calls=more.get("holds") is True,
-                knows_unset=more.get("unset") is True,
-                knows_slots=more.get("slots") is True,
                 knows_notes=more.get("notes") is True,
                 keeps_parts=more.get("parts") is True,
                 services=_shared(tuple(_decode_service(entry) for entry in services)),

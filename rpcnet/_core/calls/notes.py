@@ -45,13 +45,7 @@ def encode_note(depth: int, *, stays: bool) -> bytes:
 
 def implied_note(caller: Hello) -> Note:
     """Return the note that applies to a caller's calls if they carry none, given the caller's HELLO message."""
-    if caller.knows_notes:
-        return Note()
-    # The caller is too old to send notes. If it ``knows_slots``, it is of version 0.4. Such a node relies on getting
-    # extra threads for its nested calls, but does not say which calls are nested, so any of them may be. A caller
-    # without a node id is a mere client, whose calls do not count as nested.
-    may_be_nested = caller.knows_slots and caller.node_id
-    return Note(UNKNOWN_DEPTH if may_be_nested else 0, stays=True)
+    return Note(stays=not caller.knows_notes)  # A client of one server has no other node for its calls.
 
 
 def split_note(metadata: bytes, implied: Note) -> tuple[Note, bytes]:

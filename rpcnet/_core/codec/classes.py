@@ -45,8 +45,6 @@ def class_conversion(
     of: Callable[[Any], Conversion],
     extra: Conversion | None,
     copier: Copier,
-    *,
-    lists_unset: bool,
 ) -> Conversion:
     """Create the conversion of a class.
 
@@ -55,7 +53,6 @@ def class_conversion(
         of: returns the conversion of an annotation.
         extra: converts the dict of the extra fields; None if the class allows none.
         copier: copies and compares the fields, to find out whether the code of the class changes them.
-        lists_unset: whether ``UNSET_KEY`` is sent; False for callers with an earlier version of rpcnet.
     """
     cls = described.type
     fields = fields_of(described)
@@ -63,7 +60,7 @@ def class_conversion(
     model = model_of(cls, fields)
     rebuilder = Rebuilder(cls, model, copier)
     members = list(zip(fields.values(), conversions, strict=True))
-    pack = _packer(cls, members, extra, model, rebuilder, lists_unset=lists_unset)
+    pack = _packer(cls, members, extra, model, rebuilder)
     unpack = _unpacker(cls, members, extra, model, rebuilder)
     if is_row_class(cls):
         pack = _row_packer(cls, fields, pack)
@@ -112,7 +109,7 @@ def _with_remedy(field: Field, conversion: Conversion) -> Conversion:
 # `pack` begins with the fields that the constructor takes. A field only has `may_be_absent` in classes that have a
 # `content`, such as typed dicts, so `name in content` never meets None.
 def _packer(
-    cls: type, members: _Members, extra: Conversion | None, model: Model, rebuilder: Rebuilder, *, lists_unset: bool
+    cls: type, members: _Members, extra: Conversion | None, model: Model, rebuilder: Rebuilder
 ) -> Callable[[Any], dict[str, Any]]:
     """Return the function that packs an object. It runs for every object, so all decisions are prepared here."""
     is_dict = is_typed_dict(cls)
@@ -165,8 +162,6 @@ def _packer(
             if model.knows_unset and UNSET_KEY in content:
                 packed[UNSET_KEY] = content[UNSET_KEY]
             _guarded(cls, finish, value, content, packed)
-            if model.knows_unset and not lists_unset:  # The names were only added for the check in `finish`.
-                packed.pop(UNSET_KEY, None)
         return packed
 
     return pack if extra is None else lambda value: _flattened(pack(value))

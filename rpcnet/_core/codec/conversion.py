@@ -95,11 +95,9 @@ class Conversions:
     Args:
         max_depth: how deep the values of an ``Any`` may nest.
         max_bytes: the size limit of a message; packing stops when it is exceeded.
-        lists_unset: whether a pydantic model is sent with the list of its fields that were never set.
     """
 
-    def __init__(self, max_depth: int, max_bytes: int = 1 << 62, *, lists_unset: bool = True) -> None:
-        self.lists_unset = lists_unset
+    def __init__(self, max_depth: int, max_bytes: int = 1 << 62) -> None:
         self.max_depth = max_depth
         self.sizer: MessageSizer = MessageSizer(max_bytes)
         """Counts and measures the packed data of the current message."""
@@ -165,7 +163,7 @@ class Conversions:
             case Form.CLASS:
                 extra = extra_of(described)  # The annotation of the fields that the class accepts but does not declare.
                 of_extra = None if extra is None else _dict(dict, SCALARS[str], self.of(extra), self.sizer)
-                return class_conversion(described, self.of, of_extra, self._copier, lists_unset=self.lists_unset)
+                return class_conversion(described, self.of, of_extra, self._copier)
             case Form.CUSTOM:  # a class from `register_type`
                 return custom_conversion(described.type, self.of(described.arguments[0]), self.sizer)
             case Form.LIST:

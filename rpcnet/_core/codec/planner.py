@@ -238,8 +238,8 @@ class Planner:
             validate = functools.partial(validator_of(cls), by_name=True, by_alias=False)
             # If validation would only check the types, `direct` lets the native codec create objects without it.
             direct = _direct(cls, model) if validation is Validation.TYPES else None
-            # `is_default` and `lists_unset` are for sending the fields that were never set; see `plans.Model`.
-            return plans.Model(validate, is_default, self._conversions.lists_unset, direct)
+            # `is_default` is for sending the fields that were never set; see `plans.Model`.
+            return plans.Model(validate, is_default, direct)
 
         # msgspec structs and pydantic dataclasses remain.
         can_read = _has_plain_attributes(cls, model.fields)

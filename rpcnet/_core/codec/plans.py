@@ -254,10 +254,9 @@ class Model:
     """Creates an object from a dict of fields. The sender does so too, and declines unless it gets the same fields."""
     is_default: Function
     """Takes a value and a field's default, and returns whether the value is that default."""
-    lists_unset: bool
-    """Whether the names of the fields that were never set are sent too."""
     direct: Direct | None
     """Replaces ``validate`` on both sides if that only checks the types, which the codec has done already."""
+    lists_unset: bool = True  # Goes with the field of the same name in engine/src/codec/plan.rs.
 
 
 @attrs.frozen

@@ -94,7 +94,7 @@ class SplitConversions(Conversions):
         encoder: Callable[[Plan], Callable[[object], Any]],
         copier: Callable[[plans.Copying], Copier],
     ) -> None:
-        super().__init__(whole.max_depth, lists_unset=whole.lists_unset)
+        super().__init__(whole.max_depth)
         self.sizer = whole.sizer  # Both pack parts of one message, so they share the counts of its size.
         self._whole = whole
         self._planner = planner

@@ -67,7 +67,7 @@ class Reach(enum.Enum):
     UNLIMITED = enum.auto()
     """The worker announces no slots for the method, and takes every call."""
     UNANNOUNCED = enum.auto()
-    """The worker is of an earlier version, and does not say when it is full."""
+    """The worker does not tell this caller when it is full."""
 
 
 class Workers(Protocol):
@@ -487,7 +487,7 @@ class Backlog:
     def _serve_directly(self) -> None:
         """Give calls to the workers that make no offers, the least loaded first.
 
-        An unlimited worker takes all calls. A worker of an earlier version takes its equal share of the calls that wait
+        An unlimited worker takes all calls. Any other worker takes its equal share of the calls that wait
         or are in flight. When the last call leaves, :meth:`remove` drops all workers, which ends the loop.
         """
         in_flight = self.workers.in_flight

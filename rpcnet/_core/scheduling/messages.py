@@ -47,11 +47,8 @@ class Demand(NamedTuple):
     """How many offers the caller gives back."""
     refused: int = 0
     """How many waiting calls the caller has refused as too late since its last demand. This is for statistics."""
-    upload: float | None = 0.0
-    """The seconds that the upload of the next call will take.
-
-    It is 0 if the caller wants no early offers, and None from an old caller, which does not measure its uploads.
-    """
+    upload: float = 0.0
+    """The seconds that the upload of the next call will take; 0 if the caller wants no early offers."""
 
 
 class Offer(NamedTuple):
@@ -75,8 +72,7 @@ class Offer(NamedTuple):
 
 def encode_demand(method: int, demand: Demand) -> bytes:
     """Encode a DEMAND frame."""
-    # An old caller always sends 0 as the ``call_id``. To tell that from an upload time of 0, 1 is added to the ticks.
-    ticks = 0 if demand.upload is None else min(1 + round(demand.upload * _TICKS_PER_SECOND), _MAX_NUMBER)
+    ticks = min(1 + round(demand.upload * _TICKS_PER_SECOND), _MAX_NUMBER)  # The protocol adds 1.
     body = _pack(demand.backlog, demand.declined, demand.refused)
     return encode_frame(FrameKind.DEMAND, ticks, method, demand.wanted, body)
 
@@ -86,7 +82,7 @@ def decode_demand(frame: Frame) -> Demand:
     backlog, declined, refused = _unpack(frame)
     wanted = frame.b
     ticks = frame.call_id  # See ``encode_demand`` for the 1 that has been added.
-    upload = (ticks - 1) / _TICKS_PER_SECOND if ticks else None
+    upload = max(ticks - 1, 0) / _TICKS_PER_SECOND
     return Demand(wanted, backlog, declined, refused, upload)
 
 

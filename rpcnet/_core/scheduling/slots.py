@@ -27,8 +27,6 @@ A call that waits at the node is *held*. Whether a call is held depends on its k
 * A *tentative* call has used an early offer, and is not idempotent. It only starts when its caller has confirmed it
   (:meth:`SlotScheduler.on_tentative_call`).
 
-An *old* caller is one of version 0.5 or earlier, which neither measures its uploads nor confirms calls.
-
 The rules of this file:
 
 * The scheduler does not count running calls. It gets their :class:`Capacity` with each input, so no slot can leak.
@@ -52,7 +50,7 @@ import attrs
 from rpcnet._core.calls.durations import Durations
 
 from .messages import MAX_OFFERS, REFRESH_INTERVAL, Demand, Offer
-from .transfers import Arrivals, Distance, Sent, Throughput, early_offers, is_worth_hiding
+from .transfers import Distance, Sent, Throughput, early_offers, is_worth_hiding
 
 OFFER_TIMEOUT = 1.0
 """Seconds for which an offer holds a slot, in addition to four round trips."""
@@ -92,8 +90,6 @@ class Caller(Protocol):
 
     results: dict[int, Sent]
     """The latest large result of each method."""
-    arrivals: dict[int, Arrivals]
-    """How long the large requests of each method take to arrive; empty if the caller measures its uploads itself."""
     distance: Distance
     """The round-trip time without queues and stalls."""
 
@@ -225,15 +221,6 @@ class _Waiter(Generic[P]):
     offers: deque[_Reservation] = attrs.field(factory=deque)
     """The open offers, the oldest first."""
 
-    @property
-    def upload(self) -> float:
-        """The seconds that the next upload will take, which an early offer could hide; 0 for no early offers."""
-        if self.demand.upload is not None:
-            return self.demand.upload
-        # An old caller measures nothing, and cannot confirm tentative calls.
-        arrivals = self.caller.arrivals.get(self.method)
-        return arrivals.seconds if arrivals is not None and self.is_idempotent else 0.0
-
     def pop_offer(self, *, is_tentative: bool = False) -> _Reservation | None:
         """Remove and return the oldest offer that fits a call; None if there is none.
 
@@ -345,8 +332,6 @@ class SlotScheduler(Generic[C, P]):
     def on_loose_call(self, call: C, caller: P, method: int, capacity: Capacity, now: float) -> Verdict:
         """Decide about a small call that may be returned to its caller."""
         offer = self.settle(caller, method)
-        if method in caller.arrivals:
-            caller.arrivals[method].fade()  # A small call lowers the estimate of this caller's upload time.
         if offer is not None and offer.promises_slot:
             return self._admit_promised(call, method, capacity)
         if offer is None:
@@ -364,12 +349,8 @@ class SlotScheduler(Generic[C, P]):
 
         Returns None if the call has no offer. It must then be treated as a bound call.
         """
-        waiter = self._waiters.get((caller, method))
-        if waiter is None or (offer := self.settle(caller, method)) is None:
+        if (offer := self.settle(caller, method)) is None:
             return None
-        if waiter.demand.upload is None:
-            # An old caller does not measure its uploads, so this node does.
-            caller.arrivals.setdefault(method, Arrivals()).record(offer.made_at, now)
         if offer.promises_slot:
             return self._admit_promised(call, method, capacity)
         returns_at = now + self._patience(method, now - offer.made_at)
@@ -380,7 +361,6 @@ class SlotScheduler(Generic[C, P]):
 
         If such a call simply waited here and the node died, its caller could not tell whether it had run. So when it
         gets a slot, the node asks the caller to *confirm* it. Until then, the caller knows that the call has never run.
-        An old caller cannot confirm, so it only gets early offers for idempotent methods.
         """
         offer = self.settle(caller, method, is_tentative=True)
         patience = self._patience(method, 0.0 if offer is None else now - offer.made_at)
@@ -493,7 +473,7 @@ class SlotScheduler(Generic[C, P]):
     def awaits_offer(self, caller: P, method: int, *, is_large: bool) -> bool:
         """Return whether a caller whose call has arrived may need a new offer, in order to begin its next upload."""
         waiter = self._waiters.get((caller, method))
-        return waiter is not None and (is_large or waiter.upload > 0)
+        return waiter is not None and (is_large or waiter.demand.upload > 0)
 
     def forget_callers(self) -> None:
         """Withdraw all offers, and forget all demands."""
@@ -568,9 +548,8 @@ class SlotScheduler(Generic[C, P]):
             slots = capacity.slots_of(waiter.method)
             room = slots + self._prefetch_limit(waiter.caller, waiter.method, capacity, now)
             # The message says how many of the new offers are early. The new offers are the last `count` entries of
-            # `waiter.offers`. An old caller, whose `upload` is None, is not told, so no entry is inspected for it.
-            n_inspected = 0 if waiter.demand.upload is None else count
-            early = sum([reservation.is_early for reservation in islice(reversed(waiter.offers), n_inspected)])
+            # `waiter.offers`.
+            early = sum([reservation.is_early for reservation in islice(reversed(waiter.offers), count)])
             offer = Offer(count, slots, room, self.durations[waiter.method].usual or 0.0, early)
             actions.offers.append((waiter.caller, waiter.method, offer))
         return actions
@@ -609,8 +588,8 @@ class SlotScheduler(Generic[C, P]):
         for waiter in self._rotation:
             caller = waiter.caller
             method = waiter.method
-            # `results` and `arrivals` are only filled for a caller with large results or large requests.
-            if (caller.results or caller.arrivals) and self._is_link_busy(waiter, capacity, now):
+            # `results` is only filled for a caller with large results.
+            if caller.results and self._is_link_busy(waiter, capacity, now):
                 continue
             # Promise a slot if possible; else offer to prefetch; else make an early offer. The claims beyond the free
             # slots make `spare` negative, so adding `spare` to a limit gives what is left of that limit.
@@ -626,12 +605,10 @@ class SlotScheduler(Generic[C, P]):
         return None
 
     def _is_link_busy(self, waiter: _Waiter[P], capacity: Capacity, now: float) -> bool:
-        """Return whether the arguments or the result of another call would only queue on a caller's connection."""
+        """Return whether the result of another call would only queue on a caller's connection."""
         caller = waiter.caller
         method = waiter.method
         n_offers = len(waiter.offers)
-        if method in caller.arrivals and not caller.arrivals[method].has_room(n_offers, caller.round_trip):
-            return True
         if method not in caller.results:
             return False
         # The results of the calls that this caller already has here must be sent by the time that another call ends.
@@ -646,7 +623,7 @@ class SlotScheduler(Generic[C, P]):
     def _early_slots(self, waiter: _Waiter[P], capacity: Capacity, now: float) -> int:
         """Return how many busy slots may be offered now, so that the uploads end before these slots are free."""
         caller = waiter.caller
-        upload = waiter.upload
+        upload = waiter.demand.upload
         cost = self.durations[waiter.method].mean or 0.0
         # A free slot can only be predicted while calls end regularly, so this also checks the time since the last end.
         if not is_worth_hiding(upload, cost, now - self._ended_at):

@@ -8,7 +8,7 @@ Below, a *moment* is a quarter of a second, and a *thin* link carries 1 MB/s.
 The rules for one link:
 
 * Each direction of a connection has one estimate, the :class:`Throughput` that its sender measures: the caller for
-  arguments, the node for results. Callers up to version 0.5 measure nothing, so the node times their :class:`Arrivals`.
+  arguments, the node for results.
 * A caller asks for one offer, plus as many more as it can upload in a moment (:meth:`Throughput.offers_for`).
 * A node offers a busy slot two upload times before it expects the slot to be free, because jobs and uploads vary
   (:func:`early_offers`).
@@ -183,30 +183,6 @@ class Throughput:
             self._congested_at = now
         is_congested = now < self._congested_at + _CALM_AFTER
         return (queued + more * last.size) / self.rate - _MOMENT if is_congested else 0.0
-
-
-@attrs.define(eq=False)
-class Arrivals:
-    """Times the large requests of one method on a node, for an old caller that does not measure its uploads."""
-
-    seconds: float = 0.0
-    """The time that one request takes to arrive, from its offer or from the arrival of the request before it."""
-    _arrived_at: float = -math.inf
-
-    def record(self, offered_at: float, now: float) -> None:
-        """Record that a request has arrived."""
-        seconds = now - max(offered_at, self._arrived_at)
-        self._arrived_at = now
-        # The estimate rises immediately, and falls slowly.
-        self.seconds = (3 * self.seconds + seconds) / 4 if seconds < self.seconds else seconds
-
-    def fade(self) -> None:
-        """Record a small request, which lowers the estimate."""
-        self.seconds *= 3 / 4
-
-    def has_room(self, offers: int, round_trip: float) -> bool:
-        """Return whether another upload could begin soon, after the uploads for this many open offers."""
-        return offers * self.seconds <= _MOMENT + round_trip
 
 
 def is_worth_hiding(upload: float, cost: float, since_end: float) -> bool:

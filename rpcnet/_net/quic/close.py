@@ -152,9 +152,7 @@ def describe_end(ended: Ended, peer: str, *, was_ready: bool, had_backlog: bool)
     is_peers_transport_error = ended.by_peer and not ended.is_application
     # The peer has closed during the handshake, when QUIC hides the application's code and message.
     is_hidden = is_peers_transport_error and ended.code == _APPLICATION_ERROR
-    # Up to rpcnet 0.9.0, a peer on the native engine sends this code after its idle timeout too. Only the message tells
-    # that apart from a real refusal.
-    is_refusal = ended.is_application and ended.code == CLOSE_UNAUTHENTICATED and ended.message != IDLE_MESSAGE
+    is_refusal = ended.is_application and ended.code == CLOSE_UNAUTHENTICATED
 
     # Classify the end. What no branch matches is a deliberate close: an application code, the transport code 0
     # ("no_error"), or a hidden close.

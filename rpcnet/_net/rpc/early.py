@@ -123,8 +123,8 @@ class EarlyClientSession(ClientSession):
             # `remembered` is the HELLO of the last connection to the same process. `_control` is negative if sending
             # this side's HELLO has failed.
             known = self.link.remembered if self.may_assume and self._control >= 0 else None
-            # Early calls may overtake this side's HELLO. `holds_calls` promises that the server keeps them until then.
-            if isinstance(known, Hello) and known.holds_calls:
+            # Early calls may overtake this side's HELLO. The server keeps them until then.
+            if isinstance(known, Hello):
                 self._assume(known)
                 # If both sides are nodes, offer calls back now, so that the offer travels together with HELLO.
                 self.allow_calls_back(known)

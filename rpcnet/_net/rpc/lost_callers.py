@@ -142,7 +142,6 @@ class LostCallers:
         announced = None if session.peer_hello is None else session.peer_hello.max_silence
         if announced is None:
             # A caller behind a relay announces nothing, because its port is closed for as long as it has no tunnel.
-            # Versions up to 0.9.0 never announce anything.
             return False
         return now - self._silent_since(session) > announced + _MARGIN
 

@@ -91,7 +91,7 @@ from rpcnet._core.calls.notes import implied_note, split_note
 from rpcnet._core.calls.sharing import check_offsets, counted_bytes, split_references
 from rpcnet._core.codec.spliced import Spliced
 from rpcnet._core.scheduling.messages import MAX_OFFERS, Demand, Offer, decode_demand, encode_offer
-from rpcnet._core.scheduling.transfers import LARGE_RESULT_BYTES, Arrivals, Distance, Sent
+from rpcnet._core.scheduling.transfers import LARGE_RESULT_BYTES, Distance, Sent
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import LinkClosed, QuicLink
 from rpcnet.config import RpcConfig
@@ -209,7 +209,6 @@ class ServerSession(Session):
         "_states",
         "_unread_offers",
         "_watermark",
-        "arrivals",
         "began_early",
         "distance",
         "is_client_draining",
@@ -259,8 +258,6 @@ class ServerSession(Session):
         """The lane on which the latest DEMAND arrived, by method number."""
         self.results: dict[int, Sent] = {}
         """For each method with a DEMAND, how the sending of its latest large result went; by method number."""
-        self.arrivals: dict[int, Arrivals] = {}
-        """How long the client's large requests take to arrive, by method number; for ``_core/scheduling/slots.py``."""
         self.distance: Distance = Distance()
         """The round trip of the connection when nothing queues on its path."""
         self._unread_offers = 0

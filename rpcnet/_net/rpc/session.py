@@ -246,11 +246,6 @@ class Session(ABC):
         return self.peer_hello is not None and self.peer_hello.tracebacks
 
     @property
-    def knows_unset(self) -> bool:
-        """Whether the peer's version understands the extra key with which an encoded model lists its unset fields."""
-        return self.peer_hello is not None and self.peer_hello.knows_unset
-
-    @property
     def is_closed(self) -> bool:
         return self._closed is not None
 

@@ -17,13 +17,10 @@ def test_a_note_is_split_from_whatever_follows(metadata):
     )
 
 
-def test_calls_of_earlier_versions_stay_and_only_those_of_nodes_with_slots_may_be_nested():
+def test_the_calls_of_a_client_of_one_server_stay():
     hello = Hello(protocol_min=1, protocol_max=1, library="", node_id="a", boot_id=1, max_calls=1, max_message_bytes=1)
     assert implied_note(hello) == (0, False)
-    assert implied_note(old := attrs.evolve(hello, knows_notes=False)) == (UNKNOWN_DEPTH, True)
-    assert (
-        implied_note(attrs.evolve(old, knows_slots=False)) == implied_note(attrs.evolve(old, node_id="")) == (0, True)
-    )
+    assert implied_note(attrs.evolve(hello, knows_notes=False)) == (0, True)
 
 
 @pytest.mark.parametrize("stays", [False, True])

@@ -273,13 +273,6 @@ def test_models_share_no_mutable_state() -> None:
     assert other.model_fields_set == {"name", "tags", "sizes"}
 
 
-def test_unset_fields_are_not_listed_for_a_peer_that_does_not_know_them() -> None:
-    pair, value = Pair(Settings), Settings(Name="a")
-    pair.python, pair.native = pair.python.without_unset(), pair.native.without_unset()
-    assert cbor2.loads(pair.encode(value)) == {"name": "a", "tags": []}
-    assert pair.encodes_natively(value)
-
-
 def test_a_root_model_is_left_to_the_python_codec() -> None:
     root = pydantic.RootModel[list[int]]
     assert Pair(root).encode(root([1])) == b"\x81\x01"

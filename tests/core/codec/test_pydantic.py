@@ -585,13 +585,6 @@ def test_a_changed_private_attribute_is_rejected(name: str, value: Any) -> None:
 # --- callers that do not know the list of unset fields
 
 
-def test_a_codec_for_released_callers_does_not_list_unset_fields() -> None:
-    labels: Any = codec(result=list[Labels]).without_unset()
-    assert cbor2.loads(labels.encode_result([Labels()])) == [{"tags": []}]
-    assert cbor2.loads(labels._for_bulky().encode_result([Labels()])) == [{"tags": []}]
-    assert codec(Labels, result=Entry).without_unset() is None
-
-
 @pytest.mark.parametrize("takes_names", [False, True])
 def test_a_validator_reads_a_field_by_its_alias(takes_names: bool) -> None:
     class Booking(BaseModel, alias_generator=to_camel, populate_by_name=takes_names):

@@ -405,11 +405,6 @@ def test_methods_that_share_classes_have_the_hashes_of_their_own_descriptions():
     assert contract.hashes == {name: schema_hash(one) for name, one in contract.descriptions.items()}
 
 
-def test_only_methods_with_models_have_a_codec_without_unset_fields():
-    assert codec(result=Meta).without_unset() is None
-    assert cbor2.loads(codec(result=Open).without_unset().encode_result(Open(later=1))) == {"tags": [], "later": 1}
-
-
 class Table(BaseModel, extra="allow"):
     notes: list[str] = Field([], deprecated=True)
     phase: complex = Field(0j, deprecated="it has no effect")

@@ -98,7 +98,6 @@ class Link:
     path: Path = attrs.Factory(Path)
     distance: Distance = attrs.Factory(Distance)
     results: dict = attrs.Factory(dict)
-    arrivals: dict = attrs.Factory(dict)
     bytes_to_send = staticmethod(len)
 
 

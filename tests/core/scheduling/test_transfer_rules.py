@@ -100,44 +100,10 @@ def test_a_tentative_job_that_is_not_confirmed_loses_its_slot():
     assert not scheduler.on_confirm("next")
 
 
-@pytest.mark.parametrize(("upload", "field"), [(None, 0), (0, 1), (0.5, 5001)])
-def test_a_demand_of_a_released_caller_differs_from_one_without_uploads(upload, field):
+@pytest.mark.parametrize(("upload", "field"), [(0, 1), (0.5, 5001)])
+def test_a_demand_has_the_time_of_an_upload(upload, field):
     (frame,) = FrameReader(100).feed(encode_demand(0, Demand(1, upload=upload)))
     assert (frame.call_id, decode_demand(frame).upload) == (field, upload)
-
-
-def released_caller(*, is_idempotent):
-    """Return a scheduler with jobs of 10 s, to which a caller that measures nothing has uploaded one in a second."""
-    scheduler, caller = SlotScheduler(), Link(None, None, 0.01, calls_in_flight=1)
-    scheduler.record(0, 10, 0)
-    scheduler.on_demand(caller, 0, Demand(64, upload=None), 0, is_idempotent=is_idempotent)
-    assert offers(scheduler, FREE, 0) == 1
-    assert scheduler.on_large_call("first", caller, 0, FREE, 1) is Verdict.START
-    return scheduler, caller
-
-
-@pytest.mark.parametrize(("is_idempotent", "expected"), [(True, [(1, 0)]), (False, [])])
-def test_a_released_caller_gets_unmarked_early_offers_for_idempotent_jobs_only(is_idempotent, expected):
-    scheduler, _ = released_caller(is_idempotent=is_idempotent)
-    assert not offers(scheduler, FULL, 7.9)
-    assert [(offer.calls, offer.early) for _, _, offer in scheduler.advance(FULL, 8).offers] == expected
-
-
-def test_a_released_caller_gets_one_offer_at_a_time_until_its_requests_are_small():
-    (scheduler, caller), counts = released_caller(is_idempotent=False), []
-    for _ in range(20):
-        counts.append(offers(scheduler, MANY, 1))
-        scheduler.on_loose_call("small", caller, 0, MANY, 1)
-    assert counts[0] == 1
-    assert sum(counts) == 19 + MANY.slots
-
-
-def test_the_slow_uploads_of_a_released_caller_leave_the_slots_to_others():
-    scheduler, caller = released_caller(is_idempotent=False)
-    assert scheduler.on_large_call("without an offer", caller, 0, MANY, 1) is None
-    assert offers(scheduler, MANY, 1) == 1
-    scheduler.on_demand(Link(None, None, 0), 0, Demand(64), 1)
-    assert offers(scheduler, MANY, 1) == 7
 
 
 def test_a_transfer_is_measured_without_the_idle_time_around_it():

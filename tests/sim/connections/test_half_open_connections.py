@@ -158,17 +158,11 @@ def test_calls_on_a_broken_path_end_soon_and_are_retried_elsewhere(cut: str, who
     run(scenario, limit=300)
 
 
-@pytest.mark.parametrize("code", [0, CLOSE_UNAUTHENTICATED], ids=["current server", "server of 0.9.0"])
 @pytest.mark.parametrize("outage", [2.1, 2.3])
 def test_a_call_does_not_run_again_after_its_server_has_closed_the_connection_as_idle(
-    monkeypatch: pytest.MonkeyPatch, code: int, outage: float
+    monkeypatch: pytest.MonkeyPatch, outage: float
 ) -> None:
-    """The code matters too, because a caller of 0.9.0 repeats its calls after the code of a refusal."""
     monkeypatch.setenv("RPCNET_ENGINE", engine_name())
-    if code == CLOSE_UNAUTHENTICATED:
-        if engine_name() != "native":
-            pytest.skip("only the native engine has sent this code")
-        monkeypatch.setattr("rpcnet._net.quic.native_endpoint.CLOSE_IDLE", code)
     received_codes = set()
 
     def note_end(ended, *arguments, **settings):
@@ -203,7 +197,7 @@ def test_a_call_does_not_run_again_after_its_server_has_closed_the_connection_as
             await trio.sleep(outage)
             cluster.repair()
         assert world.ran("key") == 1
-        assert received_codes == {code}
+        assert received_codes == {0}
 
     monkeypatch.setattr("rpcnet._net.quic.endpoint.describe_end", note_end)
     run(scenario, seed=1)
