@@ -125,7 +125,6 @@ from .channels.routes import (
     announce_halt,
     make_prover,
     membership_routes,
-    renews_voters,
     route_proof_message,
 )
 from .channels.snapshots import MembershipSnapshot, RefusedAddress, nodes_of
@@ -679,8 +678,6 @@ class PartitionWatch:
         last = bus.latest(PartitionSnapshot)
         self.machine = PartitionMachine(
             local=swim.local.info(),
-            # Whether a node's release replaces its voters in the same way as this release. Older releases do not.
-            renews=lambda node_id: renews_voters(swim, node_id),
             config=config.partition,
             detector=config.detector,
             gossip=config.gossip,

@@ -20,11 +20,10 @@ def _halt(node: NodeInfo) -> tuple[bool, bool]:
 class World:
     """A partitioned cluster in which nodes start and restart; a node's id is one letter."""
 
-    def __init__(self, members: str, strategy: QuorumStrategy, *, released: str = "", **settings: object) -> None:
-        self.watchers = cluster(members, strategy, released, **settings)
+    def __init__(self, members: str, strategy: QuorumStrategy, **settings: object) -> None:
+        self.watchers = cluster(members, strategy, **settings)
         self.config = PartitionConfig(strategy=strategy, **settings)  # type: ignore[arg-type]
         self.sides = [members]
-        self.released = released
         self._boot = 1000
 
     # --- what happens
@@ -58,7 +57,7 @@ class World:
         others = [self.info_of(other) for other in side if other != name]
         self.sides = [here.replace(name, "") for here in self.sides if here != side]
         self.sides = [*filter(None, self.sides), "".join(sorted({*side, name}))]
-        self.watchers[name] = newcomer = Watcher(info(name, boot=self._boot), self.config, released=self.released)
+        self.watchers[name] = newcomer = Watcher(info(name, boot=self._boot), self.config)
         newcomer.joined(*others)
         for other in side.replace(name, ""):
             self._see(self.watchers[other], name)
@@ -81,7 +80,6 @@ class World:
         for side in self.sides:
             for name in side:
                 for other, message in self.watchers[name].machine.take_messages():
-                    assert other not in self.released
                     if other in side:
                         self.watchers[other].machine.hear(message, self.watchers[other].now)
 

@@ -63,24 +63,17 @@ def names(nodes: Iterable[NodeInfo]) -> str:
 class Watcher:
     """One node's machine, with its clock and its events."""
 
-    def __init__(
-        self, own: NodeInfo, config: PartitionConfig, others: Iterable[NodeInfo] = (), released: str = ""
-    ) -> None:
+    def __init__(self, own: NodeInfo, config: PartitionConfig, others: Iterable[NodeInfo] = ()) -> None:
         self.now = 0.0
         self.own = own
         self.config = config
         self.nodes = {own.id: own}
-        self.released = released
-        """The nodes of version 0.3."""
         self.said: list[ClusterEvent] = []
         self.machine = PartitionMachine(
-            local=own, config=config, detector=DetectorConfig(), gossip=GossipConfig(), now=self.now, renews=self.renews
+            local=own, config=config, detector=DetectorConfig(), gossip=GossipConfig(), now=self.now
         )
         self.joined(*others)
         self.settle()
-
-    def renews(self, name: str) -> bool:
-        return name == self.own.id or name not in self.released
 
     def hear(self, *events: ClusterEvent) -> None:
         for event in events:
@@ -152,7 +145,6 @@ class Watcher:
             detector=DetectorConfig(),
             gossip=GossipConfig(),
             now=self.now,
-            renews=self.renews,
             last=self.machine.snapshot(),
         )
         self.said += self.machine.reset(self.nodes.values(), self.now)
@@ -187,16 +179,11 @@ def line(event: ClusterEvent) -> str:
             return repr(event)
 
 
-def cluster(
-    members: str, strategy: QuorumStrategy | None, released: str = "", **settings: object
-) -> dict[str, Watcher]:
+def cluster(members: str, strategy: QuorumStrategy | None, **settings: object) -> dict[str, Watcher]:
     """Return a watcher per member of a cluster that is whole; boot ids grow with the alphabet."""
     config = PartitionConfig(strategy=strategy, **settings)  # type: ignore[arg-type]
     everyone = [info(name, boot=ord(name)) for name in members]
-    return {
-        node.id: Watcher(node, config, [other for other in everyone if other is not node], released)
-        for node in everyone
-    }
+    return {node.id: Watcher(node, config, [other for other in everyone if other is not node]) for node in everyone}
 
 
 def split(watchers: dict[str, Watcher], *sides: str) -> None:

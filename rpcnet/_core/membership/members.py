@@ -7,8 +7,7 @@ versions with four counters:
 * ``boot_id`` grows with every start of its process;
 * ``incarnation`` grows when the owner refutes a suspicion that it has failed;
 * ``meta_version`` grows when its address, tags or services change;
-* ``epoch`` grows with every report of its condition. The range of the epoch also tells which protocol features the
-  owner has; see ``FIRST_EPOCH`` and the constants after it.
+* ``epoch`` grows with every report of its condition.
 
 The rules of this file:
 
@@ -63,20 +62,8 @@ MAX_INCARNATION = 2**32 - 1
 MAX_EPOCH = 2**32 - 1
 """The largest epoch: 32 bits on the wire."""
 
-FIRST_EPOCH = 2**31
-"""The first epoch of a node that understands the short form of pings. Nodes of version 0.1 count from 0."""
-
-RENEWING_EPOCH = FIRST_EPOCH + 2**30
-"""The first epoch of a node that can also replace the set of nodes whose majority decides a partition
-(``partition/generations.py``). Nodes up to version 0.3 cannot."""
-
-TALLYING_EPOCH = RENEWING_EPOCH + 2**29
-"""The first epoch of a node that also tells other nodes which members have answered it
-(``partition/confirmations.py``). Nodes up to version 0.6 do not."""
-
-PROVING_EPOCH = TALLYING_EPOCH + 2**28
-"""The first epoch of a node that also answers the questions with which other nodes prove that they reach a quorum
-(``partition/prover.py``). Nodes up to version 0.7 do not."""
+FIRST_EPOCH = 2**32 - 2**28
+"""The first epoch of a node. Do not lower it: a node of 0.12.0 takes lower epochs for releases with fewer features."""
 
 MAX_TEXT_BYTES = 255
 """Limit for a name or address in UTF-8: its length is sent in one byte."""
@@ -116,7 +103,7 @@ class Vitals:
 NO_VITALS = Vitals()
 """The vitals of a node that has not reported any."""
 
-FIRST_VITALS = Vitals(PROVING_EPOCH)
+FIRST_VITALS = Vitals(FIRST_EPOCH)
 """The vitals with which a node starts."""
 
 
@@ -156,7 +143,8 @@ class MemberRecord:
         return self.state in _PRESENT
 
     @property
-    def understands_short_pings(self) -> bool:
+    def has_vitals(self) -> bool:
+        """Whether the node itself has reported. A record that only comes from accusations has no vitals."""
         return self.vitals.epoch >= FIRST_EPOCH
 
     def table_hash(self) -> int:

@@ -18,8 +18,6 @@ The rules of this file:
   ``MAX_PAYLOAD_BYTES``. Encryption adds 36 bytes, which makes the 1200 that every path carries (RFC 9000, section 14).
 * Integers are big-endian; ids have 16 bytes; texts are UTF-8 after a length byte. Updates have the same encoding in
   datagrams and in exchanges over streams.
-* Short pings and answers only go to nodes that understand them. The sender of a message decides that, not this file;
-  see ``FIRST_EPOCH`` in ``members.py``.
 * The decoder trusts nothing. It checks every length against the remaining bytes before it builds anything, and every
   number against its range. Any error raises :class:`MessageError` before any state changes.
 

@@ -49,10 +49,10 @@ from .datagram_builder import DatagramBuilder
 from .effects import Effect, Emit
 from .gossip import MUCH_NEWS, GossipQueue, RefreshQueue
 from .members import (
+    FIRST_EPOCH,
     MAX_BOOT_ID,
     MAX_EPOCH,
     MAX_INCARNATION,
-    PROVING_EPOCH,
     MemberRecord,
     Vitals,
     check_metadata,
@@ -388,7 +388,5 @@ def _with_new_boot(record: MemberRecord) -> MemberRecord:
     """
     if record.boot_id == MAX_BOOT_ID:
         return record
-    # Each version of rpcnet starts its epochs at a higher number, from which other nodes infer its features. This
-    # version starts at `PROVING_EPOCH`. The mask keeps those high bits, and restarts the count in the low bits.
-    vitals = attrs.evolve(record.vitals, epoch=record.vitals.epoch & PROVING_EPOCH)
+    vitals = attrs.evolve(record.vitals, epoch=record.vitals.epoch & FIRST_EPOCH)  # Restart the count in the low bits.
     return attrs.evolve(record, boot_id=record.boot_id + 1, incarnation=0, meta_version=0, vitals=vitals)

@@ -191,7 +191,7 @@ class ProbeResponder:
         known = Status.of(record)
         local_id = self._roster.local.id
         ping: Head = Ping(due.seq, local_id, record.id, known)
-        if due.is_first and record.state is NodeState.ALIVE and self._may_be_short(record):
+        if due.is_first and record.state is NodeState.ALIVE and record.has_vitals:
             ping = ShortPing(due.seq, _key(local_id), short_check(record))
         # `reached_at` returns an address: the advertised one, or the source of the member's pings; see `refused`.
         effects: list[Effect] = [self._builder.send(target.reached_at(now), ping, now, about=record.id)]
@@ -203,9 +203,6 @@ class ProbeResponder:
         if due.fallback:
             effects.append(AskOverStream(record.id, record.name, record.address))
         return effects
-
-    def _may_be_short(self, record: MemberRecord) -> bool:
-        return record.understands_short_pings and self._roster.local.understands_short_pings
 
     def check(self, check: Check, now: float) -> Effect:
         """Ping a node to verify a record that may be outdated (``unverified_records.py``)."""

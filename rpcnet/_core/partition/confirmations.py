@@ -237,7 +237,7 @@ class Confirmations:
             # The sender has finished collecting, has not begun yet, or is a new node.
             self._patience = max(self._patience - 1, 0)
         else:
-            # An old voter without any tally will never collect: it is not blind, or of version 0.6 or earlier.
+            # An old voter without any tally will never collect, because it is not blind.
             self._patience = 0
         # Bring the next round forward. If this answer has just ended sharing, that round is the first with direct
         # questions, and need not wait for the next step either.

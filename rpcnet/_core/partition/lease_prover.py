@@ -38,8 +38,8 @@ The base class has these members, which this file uses:
 * ``_proven_at``: the time of the latest proof.
 * ``_presumed_at``: the state of the presumption. It counts like the time of a proof, and has three kinds of values:
 
-  1. Infinite while the node needs no proof, because it is alone, or because a witness runs an older release that cannot
-     answer. ``_needs_proof`` is false only in this state.
+  1. Infinite while the node needs no proof, because it is alone.
+     ``_needs_proof`` is false only in this state.
   2. Then the time at which the node began to need a proof. So the node may write for one more ``_duration``.
   3. ``NEVER`` after the first answer of a node that does not presume. The presumption then no longer counts.
 
@@ -270,6 +270,6 @@ class LeaseProver(Prover):
         # The grant counts for the duration of a proof after the owner's latest answer. With several owners, the owner
         # that has been silent for the longest time decides.
         answered_at = min(map(self._heard_at, self._granted.owners))
-        # An owner that runs an older release never answers, so a presumption counts in place of its answer.
+        # A presumption counts in place of an answer.
         answered_at = max(answered_at, self._presumed_at)
         self.leased_until = max(self.leased_until, min(self._granted.expires_at, answered_at + self._duration))

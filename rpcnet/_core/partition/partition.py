@@ -8,7 +8,7 @@ partition, and the flag ``writable``, which says that this node's side may conti
 * A voter is *lost* while it is failed, or suspect for longer than a refutation takes (``voters.py``).
 * A *stable point* comes when the members have not changed for ``stable_after`` seconds. Conclusions wait for it,
   because the failures of one partition are noticed one by one. Joins, failures, recoveries and departures postpone it,
-  by a minute at most unless a node of an old version is present.
+  by a minute at most.
 * A node is *new* at first, and *sure* of its own count once it has been writable for a while. A node that is not sure
   *follows* halted members: it halts too, because they may remember voters that it does not (``halt_follower.py``).
 * A node is *outdated* once it has met a member with much newer voters. Its own voters then give it no quorum.
@@ -69,7 +69,7 @@ This is not consensus: ``docs/reference/failures.md`` lists the histories in whi
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 
 import attrs
 
@@ -167,7 +167,7 @@ class PartitionSnapshot:
     suspected: tuple[str, ...] = ()
     """The ids of the suspect voters that may still refute."""
     is_renewing: bool = False
-    """Whether generations of voters begin and expire: the settings allow that, and all nodes support it."""
+    """Whether generations of voters begin and expire, which the settings decide."""
     proof: Proof | None = None
     """The state of the prover, if the strategy has one."""
     valid_until: float = math.inf
@@ -262,7 +262,6 @@ class PartitionMachine:
         detector: the failure detector's settings, for the duration of a suspicion.
         gossip: the gossip settings, for the same purpose.
         now: Trio time.
-        renews: returns whether the node with an id has generations of voters.
         last: the state of an earlier machine of this process; :meth:`reset` must follow.
         prover: keeps the proof, if the strategy needs one.
     """
@@ -275,7 +274,6 @@ class PartitionMachine:
         detector: DetectorConfig,
         gossip: GossipConfig,
         now: float,
-        renews: Callable[[str], bool],
         last: PartitionSnapshot | None = None,
         prover: Prover | None = None,
     ) -> None:
@@ -295,7 +293,6 @@ class PartitionMachine:
             self._voters,
             strategy,
             overlap=lambda n_voters: max(config.stable_after or 0.0, _detection_time(pause, n_voters)),
-            renews=renews,
             pause_tolerance=pause,
             now=now,
         )
@@ -303,8 +300,7 @@ class PartitionMachine:
         # must then keep its vote, so the voters must not follow the members.
         keeps_votes = (config.least_lost, config.lost_share) == (1, 0)
         self._has_generations = isinstance(strategy, KeepMajority | KeepOldest) and not keeps_votes
-        """Whether the settings allow generations; the quorum is then counted in them. They only begin and expire while
-        all other nodes support them too, which ``_is_renewing`` says."""
+        """Whether the settings allow generations; the quorum is then counted in them."""
         self._detected: tuple[str, ...] = ()
         self._status = PartitionStatus.WHOLE
         self._since = now
@@ -319,7 +315,6 @@ class PartitionMachine:
         self._unstable_since = now
         """The time of the first change after the last stable point. ``_postpone`` counts its minute from this time."""
         self._isolated_until: float | None = None
-        self._renews = renews
         self._roll_call: RollCall | None = None
         """Only exists while ``_isolated_until`` is finite, and only with a strategy."""
         if last is not None:
@@ -367,7 +362,7 @@ class PartitionMachine:
             follower=self._voters.follower,
             isolated_until=self._isolated_until,
             suspected=tuple(voters.suspected),
-            is_renewing=self._is_renewing,
+            is_renewing=self._has_generations,
             proof=None if self.prover is None else self.prover.proof(),
             valid_until=valid_until,
         )
@@ -389,11 +384,6 @@ class PartitionMachine:
     def _voters_allow(self) -> bool:
         """Return whether the node is writable, apart from its proof."""
         return not (self._follows or self._is_held_back) and self._counts_enough()
-
-    @property
-    def _is_renewing(self) -> bool:
-        """Whether the voters follow the members in generations: the settings allow it, and all nodes support it."""
-        return self._has_generations and self._renewal.is_active
 
     def take_messages(self) -> list[tuple[str, AskStanding | Standing]]:
         """Return the messages to send, as pairs of the receiver's id and the message."""
@@ -611,7 +601,7 @@ class PartitionMachine:
         self._roll_call = None
         is_waiting = until is not None and until < math.inf
         if is_waiting and self._config.strategy is not None:
-            self._roll_call = RollCall(self._voters, self._renews, now)
+            self._roll_call = RollCall(self._voters, now)
 
     def _end_isolation(self, now: float) -> None:
         """Stop counting this node as cut off."""
@@ -629,9 +619,9 @@ class PartitionMachine:
     def _postpone(self, now: float) -> None:
         """Count the wait for the next stable point from this change.
 
-        If all nodes support generations, a pending stable point is only postponed by the changes of the first minute.
+        A pending stable point is only postponed by the changes of the first minute.
         """
-        if self._stable_at() is None or not self._renewal.is_active:
+        if self._stable_at() is None:
             self._restart_clock(now)
         elif now < self._unstable_since + _MINUTE:
             self._changed_at = now
@@ -685,7 +675,7 @@ class PartitionMachine:
             # A new node that has lost a voter, or has no other voter, has no count to rely on. It then follows even the
             # members that only follow others.
             has_lost = bool(voters.lost)
-            has_voters = self._is_renewing and len(voters.boots) > 1
+            has_voters = self._has_generations and len(voters.boots) > 1
             voters.follower = voters.follower.after_change(
                 voters.halt_counts(), has_lost=has_lost, has_voters=has_voters
             )
@@ -746,7 +736,7 @@ class PartitionMachine:
     def _settle(self, now: float, cause: int) -> list[ClusterEvent]:
         """Process a stable point: decide whether there is a partition, and whether this side may continue."""
         voters = self._voters
-        is_renewing = self._is_renewing
+        is_renewing = self._has_generations
         if not is_renewing and self._is_held_back and voters.forgotten and voters.n_not_halted():
             # The *forgotten* voters were reaped by membership, but have kept their votes. A member that may continue is
             # present, so dropping them cannot make a minority writable.

@@ -13,8 +13,7 @@ The rules that make it safe:
 * An answer contains the age of its sender's proof, and the asker adopts that proof if it is newer than its own. On a
   side without a quorum, no node has a proof from after the cut, so no node can pass one on.
 * While a rollout changes the strategy, nodes with different strategies answer each other, but share no proofs.
-* A node needs no proof, and *presumes* a quorum, in two cases: while the node alone is a quorum, and while a witness is
-  of version 0.7 or earlier, which cannot answer. When that ends, the node has 20 s to get its first proof. It never
+* A node needs no proof, and *presumes* a quorum, while it alone is a quorum. Then it has 20 s to get a proof. It never
   passes on a presumption as a proof.
 
 The rules that make it cheap, although every node may need the answers of all others:
@@ -36,7 +35,7 @@ from itertools import islice
 
 import attrs
 
-from rpcnet._core.membership.members import NO_VITALS, PROVING_EPOCH, MemberRecord
+from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.roster import Roster
 from rpcnet.events import ClusterEvent, NodeEvent, NodeState
 
@@ -247,9 +246,7 @@ class Prover:
         ``_presumed_at`` is infinite during a presumption. The first review after the presumption sets it to the
         current time, and later reviews keep that time.
         """
-        present = self._witnesses.present
-        has_old_witness = any(_is_old(record) and record.id in present for record in self._roster().records())
-        if has_old_witness or self._witnesses.is_own_quorum:
+        if self._witnesses.is_own_quorum:
             self._presumed_at = math.inf
         else:
             self._presumed_at = min(self._presumed_at, now)
@@ -326,11 +323,7 @@ class Prover:
             witness = present[node_id]
             witness.asked_at = now
             witness.silent_since = min(witness.silent_since, now)
-            member = roster[node_id]
-            # A member's *epoch* also tells its version. Older versions do not understand the question, so they get
-            # none, and count as silent.
-            if member.record.vitals.epoch >= PROVING_EPOCH:
-                self._questions.append((member.reached_at(now), question))
+            self._questions.append((roster[node_id].reached_at(now), question))
 
     def _may_ask(self, node_id: str, now: float) -> bool:
         """Return whether a node is a witness that has not been asked too recently."""
@@ -343,14 +336,3 @@ class Prover:
         if len(witnesses.present) <= _FEW_WITNESSES and witness.asked_at < witnesses.grown_at:
             return True  # The new witness may complete the quorum, for which the application is waiting.
         return now >= witness.asked_at + _RETRY * self._duration
-
-
-def _is_old(record: MemberRecord) -> bool:
-    """Return whether a member is known to be of version 0.7 or earlier."""
-    if record.vitals.epoch >= PROVING_EPOCH:
-        return False
-    # The epoch is low, which normally means an old version. But the epoch is part of the *vitals*, which only the
-    # member itself announces. If this node has only heard of the member through another node's accusation, the record
-    # has `NO_VITALS`, and the version is unknown. An incarnation above 0 shows that there was an earlier accusation.
-    was_accused = record.state is not NodeState.ALIVE or record.incarnation > 0
-    return not (was_accused and record.vitals == NO_VITALS)

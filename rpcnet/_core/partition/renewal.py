@@ -85,7 +85,6 @@ class Renewal:
 
     Args:
         overlap: returns the overlap in seconds, for a number of voters.
-        renews: returns whether the node with an id supports generations. Nodes up to version 0.3 do not.
         pause_tolerance: seconds between two steps of an idle node; a step that is later by as much reveals a pause.
     """
 
@@ -95,20 +94,15 @@ class Renewal:
         strategy: QuorumStrategy | None,
         *,
         overlap: Callable[[int], float],
-        renews: Callable[[str], bool],
         pause_tolerance: float,
         now: float,
     ) -> None:
         self._voters = voters
         self._strategy = strategy
-        self._renews = renews
         self._overlap_of = overlap
         self._pause_tolerance = pause_tolerance
         self.at = now
         """When the next step is due."""
-        self.is_active = True
-        """Whether all members and lost voters support generations. If not, no generation begins or expires here.
-        ``partition.py`` then replaces the voters as older versions do: when the cluster is whole and stable."""
         self.resized_at = -math.inf
         """When a node last joined, returned or left."""
         self.outbox: list[tuple[str, AskStanding | Standing]] = []
@@ -151,13 +145,13 @@ class Renewal:
     def _needs_confirmation(self) -> bool:
         """Whether generations must be confirmed because this node is blind; a cluster of ``_FEW`` voters is exempt."""
         voters = self._voters
-        if not (self.is_active and voters.follower.is_blind):
+        if not voters.follower.is_blind:
             return False
         return self._has_many or any(len(generation.boots) > _FEW for generation in voters.generations.live)
 
     def _is_after_mass_join(self, now: float) -> bool:
         """Return whether a mass join is going on, or has ended less than one overlap ago."""
-        return self.is_active and now < self._mass_join_at + self._overlap
+        return now < self._mass_join_at + self._overlap
 
     def notice_pause(self, now: float) -> None:
         """If the next step is long overdue, this process was paused, and any node may have continued without it."""
@@ -193,7 +187,7 @@ class Renewal:
             # A punctual step pays off the regular time between two steps.
             lag = max(self._lag - self._overlap / _STEPS_PER_OVERLAP, 0.0)
         self._lag = min(lag, max_lag)
-        if self._lag >= self._pause_tolerance and self.is_active:
+        if self._lag >= self._pause_tolerance:
             voters.follower = voters.follower.blind(since=now - self._lag)
 
     def _doubt(self, away: Iterable[str], now: float) -> None:
@@ -223,9 +217,9 @@ class Renewal:
         """
         voters = self._voters
         overlap = self._overlap
-        # Take note of old versions, of this node's own stalls, and of halted members.
+        # Take note of this node's own stalls, and of halted members.
         if self._has_news:
-            self.is_active = voters.all_renew(self._renews)
+            voters.forget_settled()
         self._notice_stalls(now)
         lately_halted = {node_id: at for node_id, at in self._seen_halted.items() if at > now - overlap}
         self._seen_halted = lately_halted | dict.fromkeys(voters.halted, now)
@@ -233,9 +227,8 @@ class Renewal:
         # Change the generations, or ask for newer voters if this node is halted.
         if is_writable:
             self._writable_at = now
-            if self.is_active:
-                self._begin(now)
-                self._expire(now, hold)
+            self._begin(now)
+            self._expire(now, hold)
             voters.follower = voters.follower.writable_at(now)  # On a sure node, this moves `sure_at` forward.
             self._has_news = False
         else:
@@ -330,7 +323,7 @@ class Renewal:
     def _ask(self, now: float) -> None:
         """On a halted node: ask some halted members how new their voters are, and one writable member to vouch."""
         voters = self._voters
-        others = [node for node in voters.alive() if node.id != voters.local_id and self._renews(node.id)]
+        others = [node for node in voters.alive() if node.id != voters.local_id]
         # The members that are halted by their own count, and have not answered yet. A member that `is_following` is
         # only halted because other nodes are. `take` stores the answers in `voters.sure_at`.
         halted = [node for node in others if node.is_halted and not node.is_following and node.id not in voters.sure_at]
@@ -391,10 +384,7 @@ class Renewal:
         sure_at = now - standing.age  # When the sender was last sure, on this node's clock.
         if not 0 <= now - standing.asked_at <= overlap / 2:
             return False  # The answer is late.
-        # This node only adopts voters after it has been halted for one overlap. While a member of an old version is
-        # present (``is_active`` is false), this node's own voters must also be known to be outdated.
-        has_been_halted_for_overlap = now >= self._writable_at + overlap
-        may_adopt = has_been_halted_for_overlap and (self.is_active or voters.follower.is_outdated)
+        may_adopt = now >= self._writable_at + overlap  # It must have been halted for one overlap.
         if may_adopt and standing.voters == hash_of(voters.present()):
             # The sender vouches for this node, and its voters are exactly the members that this node lists.
             voters.generations = Generations.of(voters.admit(now), now)
@@ -402,7 +392,7 @@ class Renewal:
             return True
         # ``voters.halted`` has False for a node that counts too few voters, and True for one that only follows others.
         is_halted_by_own_count = voters.halted.get(standing.sender) is False
-        if self.is_active and is_halted_by_own_count:
+        if is_halted_by_own_count:
             # Remember how new the sender's voters are. That decides whether this node must halt along with it.
             voters.sure_at[standing.sender] = sure_at
             if sure_at > voters.follower.sure_at + _OVERLAPS_TO_OUTDATE * overlap:

@@ -21,15 +21,14 @@ The rules of this file:
 * A quorum of answers is not enough. The other members may have changed the voters while this node heard nothing.
 * The node has missed gossip, so it also exchanges member tables with a member that has answered. With its old table, it
   could start a periodic method that another node has taken over.
-* The question is ``AskStanding`` (``standings.py``). Nodes up to version 0.3 do not know it, so they are not asked, and
-  the roll call never completes.
+* The question is ``AskStanding`` (``standings.py``).
 * If a switch has failed, all nodes hold a roll call at the same time. So a round asks only a few members, each node
   begins with different members, and a very large cluster has no roll calls.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from .standings import AskStanding, Standing
 from .voters import Voters
@@ -45,13 +44,11 @@ class RollCall:
 
     Args:
         voters: this node's table of the members.
-        can_answer: returns whether the release of the node with an id knows the question.
         now: Trio time.
     """
 
-    def __init__(self, voters: Voters, can_answer: Callable[[str], bool], now: float) -> None:
+    def __init__(self, voters: Voters, now: float) -> None:
         self._voters = voters
-        self._can_answer = can_answer
         self._began_at = now
         self._asked_at: dict[str, float] = {}
         """The time of the latest question that each member has answered, in the order of their first answers."""
@@ -75,7 +72,7 @@ class RollCall:
             return []  # The roll call cannot complete at present.
         if not self._has_exchanged:
             self._exchange_with = next((node_id for node_id in self._asked_at if node_id in voters.nodes), None)
-        receivers = list(filter(self._can_answer, self._silent(now)))
+        receivers = list(self._silent(now))
         receivers.sort(
             key=lambda node_id: (node_id < voters.local_id, node_id)
         )  # The ids after this node's come first.

@@ -12,7 +12,7 @@ and a failed voter keeps its vote. New members get their votes in one of two way
   A side needs a quorum in every generation until the older ones expire. For example, when d and e join ``a b c``, a
   majority is for a while two of ``a b c``, and also three of all five. ``renewal.py`` calls :meth:`Voters.admit` for
   each new generation, and ``generations.py`` explains the method.
-* With other strategies, or while a member's release has no generations, ``partition.py`` calls
+* With other strategies, ``partition.py`` calls
   :meth:`Voters.reset_votes` at each *stable point*: a moment at which nothing has changed for a while.
 
 A node's own count can be wrong. If f joins ``d e`` while they are cut off from ``a b c``, it misses nobody. So f
@@ -44,7 +44,7 @@ The rules of this file:
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 
 import attrs
 
@@ -87,7 +87,7 @@ class Voters:
     _present: dict[str, int] = attrs.field(factory=dict, init=False)
     """The boot ids of the nodes that were not declared failed."""
     _unsettled: dict[str, None] = attrs.field(factory=dict, init=False)
-    """The nodes that :meth:`all_renew` must check: all except those that are alive and known to support generations."""
+    """The nodes that may not be alive, so that :meth:`admit` need not look at all nodes."""
     _ended: tuple[Mapping[str, int], list[str]] | None = attrs.field(default=None, init=False)
     """A cache: the value of ``generations.away``, and the ids in it whose processes have ended."""
 
@@ -136,18 +136,9 @@ class Voters:
         missing += ended
         return all(generation.has_quorum(strategy, missing) for generation in generations.live)
 
-    def all_renew(self, renews: Callable[[str], bool]) -> bool:
-        """Return whether the releases of all nodes have generations. ``renews`` answers that for one id.
-
-        For a node that is alive, the answer only changes with an event, so that node is not checked again until then.
-        Other nodes are always checked: if a node is only known from accusations, ``renews`` merely assumes its release.
-        """
-        self._unsettled = {
-            node_id: None
-            for node_id in self._unsettled
-            if self.nodes[node_id].state is not NodeState.ALIVE or not renews(node_id)
-        }
-        return all(map(renews, self._unsettled))
+    def forget_settled(self) -> None:
+        """Remove the nodes that are alive from ``_unsettled``."""
+        self._unsettled = {key: None for key in self._unsettled if self.nodes[key].state is not NodeState.ALIVE}
 
     def n_matching(self, lost: Iterable[str]) -> int:
         """Return how many nodes match the selector, without the ``lost`` ones."""

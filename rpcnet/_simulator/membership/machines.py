@@ -46,7 +46,6 @@ from rpcnet._tasks.channels.routes import (
     announce_halt,
     make_prover,
     membership_routes,
-    renews_voters,
     route_proof_message,
 )
 from rpcnet.config import NodeConfig
@@ -110,8 +109,6 @@ class Machines:
             detector=config.detector,
             gossip=config.gossip,
             now=now,
-            # Whether another node's version of rpcnet is new enough to replace its list of voters by a newer list.
-            renews=lambda node_id: renews_voters(self.swim, node_id),
             # The prover collects the answers that confirm that this node reaches its quorum.
             prover=make_prover(lambda: self.swim.roster, config, now),
         )

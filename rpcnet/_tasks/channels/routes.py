@@ -10,8 +10,6 @@ The second half of the file concerns partitions, and uses these terms from ``_co
 * Halted nodes exchange *standings*, to find out whose voters are newer.
 * With ``StaticQuorum`` and ``LeaseQuorum``, a node is only writable while it has a *proof*: recent answers of a quorum.
   The *prover* is the state machine that asks for these answers.
-* Each node's record has a counter, its *epoch*, among the *vitals* that it reports about itself. Newer releases start
-  with higher epochs, so the epoch also shows which messages a node understands.
 """
 
 from __future__ import annotations
@@ -19,14 +17,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from rpcnet._core.membership.members import NO_VITALS, RENEWING_EPOCH, TALLYING_EPOCH
 from rpcnet._core.membership.roster import Roster
 from rpcnet._core.membership.swim import Effect, Emit, OpenSync, SendDatagram, SwimMachine
 from rpcnet._core.partition.lease_prover import LeaseProver
 from rpcnet._core.partition.partition import PartitionMachine, PartitionSnapshot
 from rpcnet._core.partition.proof_messages import AskProof, ProofAnswer, encode_proof_message
 from rpcnet._core.partition.prover import Proof, Prover, bare_answer, proof_duration
-from rpcnet._core.partition.standings import AskStanding, Standing, encode_standing
+from rpcnet._core.partition.standings import encode_standing
 from rpcnet._core.partition.witnesses import StaticWitnesses
 from rpcnet._core.signals import (
     Accused,
@@ -51,7 +48,7 @@ from rpcnet._core.signals import (
     VitalsHeard,
 )
 from rpcnet.config import NodeConfig
-from rpcnet.events import ClusterEvent, NodeEvent, NodeState, SelfIsolated
+from rpcnet.events import ClusterEvent, NodeEvent, SelfIsolated
 from rpcnet.quorum import LeaseQuorum, StaticQuorum
 
 DETECTOR_EVENTS = (
@@ -109,20 +106,6 @@ def membership_routes(machine: SwimMachine) -> dict[type[ClusterEvent], Callable
 # --- partitions
 
 
-def renews_voters(machine: SwimMachine, node_id: str) -> bool:
-    """Return whether a node runs a release that has generations of voters, as this release does.
-
-    If the node's epoch is unknown, the answer is assumed to be yes.
-    """
-    member = machine.roster.get(node_id)
-    if member is None:
-        return True  # The node has been forgotten.
-    record = member.record
-    if record.state is not NodeState.ALIVE and record.vitals == NO_VITALS:
-        return True  # The node is only known from accusations, which contain no epoch.
-    return record.vitals.epoch >= RENEWING_EPOCH
-
-
 def make_prover(
     roster: Callable[[], Roster], config: NodeConfig, now: float, last: Proof | None = None
 ) -> Prover | None:
@@ -177,7 +160,7 @@ def announce_halt(
     for node_id, message in partition.take_messages():
         # Standings travel as user data of the membership protocol. The None is the address to use if the receiver is
         # not a known member: there is no such address here.
-        effects += machine.send_user(node_id, None, [_encode_for(machine, node_id, message)], now)
+        effects += machine.send_user(node_id, None, [encode_standing(message)], now)
     partner_id = partition.take_exchange()
     partner = None if partner_id is None else machine.roster.get(partner_id)
     if partner is not None:
@@ -195,12 +178,3 @@ def prover_datagrams(machine: SwimMachine, prover: Prover) -> list[SendDatagram]
     if isinstance(prover, LeaseProver):  # A knock is an empty datagram, which finds out whether a port is closed.
         datagrams += map(machine.knock, prover.take_knocks())
     return datagrams
-
-
-def _encode_for(machine: SwimMachine, node_id: str, message: AskStanding | Standing) -> bytes:
-    """Encode a message about standings, without the parts that a receiver with an older release would reject."""
-    member = machine.roster.get(node_id)
-    if isinstance(message, AskStanding) and (member is None or member.record.vitals.epoch < TALLYING_EPOCH):
-        # Leave out `generations`, with which a question also asks which members have answered the receiver.
-        message = AskStanding(message.sender, message.asked_at)
-    return encode_standing(message)

@@ -33,10 +33,10 @@ from _swim_bench import (
 
 from rpcnet._core.membership.exchanges import ReceivedRecord
 from rpcnet._core.membership.members import (
+    FIRST_EPOCH,
     MAX_BOOT_ID,
     MAX_EPOCH,
     MAX_INCARNATION,
-    PROVING_EPOCH,
     MemberRecord,
     Vitals,
 )
@@ -129,7 +129,7 @@ def test_the_boot_id_grows_when_epochs_are_exhausted(say: Callable[[SwimMachine]
     swim = machine(placed(A, MAX_EPOCH), B)
     say(swim)
     assert (swim.local.boot_id, swim.local.incarnation) == (2, 0)
-    assert swim.local.vitals.epoch < PROVING_EPOCH + 10
+    assert swim.local.vitals.epoch < FIRST_EPOCH + 10
     peer = machine(B, placed(A, MAX_EPOCH))
     for effect in [*swim.on_timer(3.0), *swim.on_timer(3.2)]:
         if isinstance(effect, SendDatagram):

@@ -72,8 +72,8 @@ def test_a_short_ping_is_answered_briefly_if_both_nodes_agree() -> None:
 
 @pytest.mark.parametrize(
     ("local", "other", "is_first"),
-    [(new("a"), new("b"), False), (A, new("b"), True), (new("a"), B, True), (new("a"), new("b", state=SUSPECT), True)],
-    ids=["a repeated ping", "an older sender", "an older target", "a suspect"],
+    [(new("a"), new("b"), False), (new("a"), B, True), (new("a"), new("b", state=SUSPECT), True)],
+    ids=["a repeated ping", "a target without vitals", "a suspect"],
 )
 def test_other_pings_are_complete(local: MemberRecord, other: MemberRecord, is_first: bool) -> None:
     swim = machine(local, other)

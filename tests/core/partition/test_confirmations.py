@@ -7,9 +7,8 @@ import math
 import attrs
 import pytest
 from _partition_bench import Watcher, info
-from _swim_bench import machine, record, sent
+from _swim_bench import machine, record
 
-from rpcnet._core.membership.members import FIRST_VITALS, RENEWING_EPOCH, Vitals
 from rpcnet._core.membership.message_codec import MAX_PAYLOAD_BYTES
 from rpcnet._core.membership.messages import MessageError
 from rpcnet._core.partition.generations import Roll
@@ -23,7 +22,6 @@ from rpcnet._core.partition.standings import (
     encode_standing,
 )
 from rpcnet._core.signals import ProbesSlowed
-from rpcnet._tasks.channels.routes import announce_halt
 from rpcnet.config import PartitionConfig
 
 IDS = [f"{number:016x}" * 2 for number in range(1100)]
@@ -251,17 +249,6 @@ def test_a_tally_for_other_processes_of_the_same_nodes_is_ignored():
     tally = Tally(is_collecting=True, unit=0.01, generations=((digest, 100),), answers=bytes(10))
     node.machine.hear(Standing(IDS[1], node.now, 0.0, tally=tally), node.now)
     assert sizes(node) == [9, 10]
-
-
-@pytest.mark.parametrize(("vitals", "size"), [(Vitals(RENEWING_EPOCH + 1000), 25), (FIRST_VITALS, 33)])
-def test_nodes_of_version_0_6_get_the_question_that_they_know(vitals, size):
-    (node,) = slow_nodes(1, 4)
-    node.joined(NEW)
-    wait([node], 1)
-    swim = machine(record("a", id=IDS[0]), record("b", id=IDS[1], vitals=vitals))
-    (text,) = sent(announce_halt(swim, node.machine, node.machine.snapshot(), node.now)[:1])["b:1"].user
-    assert len(text) == size
-    assert (answer(node, decode_standing(text)).tally is None) == (size == 25)
 
 
 def test_the_largest_tally_fits_into_a_datagram():

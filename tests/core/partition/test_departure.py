@@ -35,7 +35,7 @@ def test_a_node_leaves_immediately_if_it_is_spare_alone_or_halted(members, lost)
 
 
 def test_a_node_leaves_immediately_if_no_generation_would_expire():
-    for node in (watcher("abc", released="b"), cluster("abc", StaticQuorum(2))["a"]):
+    for node in (watcher("abc", least_lost=1, lost_share=0), cluster("abc", StaticQuorum(2))["a"]):
         node.loses("c")
         assert stay(node) == 0
 

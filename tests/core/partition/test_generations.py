@@ -112,9 +112,8 @@ def test_halted_nodes_do_not_help_a_generation_to_expire():
     assert (node.writable, generations(node)) == (True, ["abcde", "abc"])
 
 
-@pytest.mark.parametrize("settings", [{"released": "c"}, {"released": "e"}, {"least_lost": 1, "lost_share": 0}])
-def test_lost_voters_keep_their_votes_among_released_nodes_and_on_request(settings):
-    node = watcher("a", **settings)
+def test_lost_voters_keep_their_votes_on_request():
+    node = watcher("a", least_lost=1, lost_share=0)
     node.loses("de")
     node.passes(100)
     node.loses("c")
@@ -404,15 +403,6 @@ def test_a_halted_node_adopts_only_a_fresh_answer_about_the_members_that_it_sees
     node.settle()
     node.machine.hear(Standing("d", node.now - delay, 0.0, hash_of(voters)), node.now)
     assert node.writable == adopts
-
-
-def test_a_node_that_misses_a_released_voter_does_not_adopt_the_voters_of_a_newcomer():
-    node = watcher("e", released="a")
-    node.loses("abc")
-    node.joined(info("x"))
-    node.settle()
-    node.machine.hear(Standing("x", node.now, 0.0, hash_of("dex")), node.now)
-    assert (node.writable, generations(node)) == (False, ["abcde"])
 
 
 @pytest.mark.parametrize(("stall", "voters"), [(0, hash_of("abcde")), (2, bytes(8))], ids=["punctual", "stalling"])

@@ -415,18 +415,6 @@ def test_a_minority_does_not_grow_into_a_majority() -> None:
     assert watchers["e"].take()[-1] == "minority ef | abcd"
 
 
-def test_among_released_nodes_a_node_that_joined_during_a_partition_votes_after_it() -> None:
-    node = watcher("a", "bcde", released="b")
-    node.loses("de")
-    node.settle()
-    node.joined(info("x"), info("y"))
-    node.settle()
-    node.recovers("de")
-    assert "x" not in node.machine.snapshot().voters
-    node.settle()
-    assert sorted(node.machine.snapshot().voters) == list("abcdexy")
-
-
 def test_a_new_node_that_fails_before_it_has_a_vote_is_not_a_loss() -> None:
     node = watcher("a", "bcde")
     node.joined(info("x"), info("y"), info("z"))

@@ -74,9 +74,8 @@ def test_nodes_that_start_together_do_not_vouch_for_each_other() -> None:
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("released", ["", "abc"])
-def test_the_halted_state_survives_a_rolling_restart(released: str) -> None:
-    world = World("abcde", KeepMajority(), released=released)
+def test_the_halted_state_survives_a_rolling_restart() -> None:
+    world = World("abcde", KeepMajority())
     world.cut("abc", "de")
     for name in "dede":
         world.start(name, "de")
@@ -140,19 +139,6 @@ def test_halted_parts_do_not_keep_each_other_halted() -> None:
     assert world.writable == "abcd"
     world.cut("abcdef")
     assert world.writable == "abcdef"
-
-
-def test_a_part_that_counts_forgotten_nodes_continues_with_released_nodes() -> None:
-    node = Watcher(info("a"), PartitionConfig(strategy=KeepMajority()), [info(name) for name in "bcde"], released="e")
-    node.loses("bcde")
-    node.settle()
-    node.reaps("bcd")
-    node.passes(10)
-    seen = [node.writable]
-    node.recovers("e")
-    node.passes(10)
-    assert [*seen, node.writable] == [False, True]
-    assert set(node.machine.snapshot().voters) == set("ae")
 
 
 @pytest.mark.medium
@@ -238,7 +224,7 @@ def heal(world: World) -> None:
 @given(st.randoms(use_true_random=False))
 def test_consecutive_partitions_never_leave_two_writable_sides(rng: random.Random) -> None:
     members = "abcdefghi"[: rng.randint(3, 9)]
-    world = World(members, a_strategy(rng), released=rng.choice(["", "", members]))
+    world = World(members, a_strategy(rng))
     for _ in range(rng.randint(2, 4)):
         world.cut(*sides_of(rng, members))
         check(world)
@@ -250,7 +236,7 @@ def test_consecutive_partitions_never_leave_two_writable_sides(rng: random.Rando
 @given(st.randoms(use_true_random=False))
 def test_nodes_that_start_inside_a_part_never_create_a_second_writable_side(rng: random.Random) -> None:
     members = "abcdefghi"[: rng.randint(3, 9)]
-    world = World(members, a_strategy(rng), released=rng.choice(["", "", members]))
+    world = World(members, a_strategy(rng))
     sides = sides_of(rng, members)
     world.cut(*sides)
     for name in "uvwxyz"[: rng.randint(1, 6)]:

@@ -7,7 +7,7 @@ from collections import Counter
 import attrs
 import pytest
 
-from rpcnet._core.membership.members import FIRST_VITALS, NO_VITALS, TALLYING_EPOCH, MemberRecord, Vitals
+from rpcnet._core.membership.members import FIRST_VITALS, NO_VITALS, MemberRecord
 from rpcnet._core.membership.message_codec import MAX_PAYLOAD_BYTES, decode_datagram
 from rpcnet._core.membership.messages import Datagram, MessageError
 from rpcnet._core.membership.roster import Origin
@@ -54,7 +54,6 @@ class Node:
             detector=config.detector,
             gossip=config.gossip,
             now=world.now,
-            renews=lambda _: True,
             prover=self.prover,
         )
 
@@ -205,26 +204,12 @@ def test_many_nodes_stay_writable_with_few_questions_each(size, is_static, loss,
     assert world.questions.total() / size / 40 < questions_per_second
 
 
-@pytest.mark.medium
-@pytest.mark.parametrize("strategy", [StaticQuorum(2), LEASE])
-@pytest.mark.parametrize("vitals", [Vitals(TALLYING_EPOCH + 5), NO_VITALS])
-def test_no_proof_is_needed_until_the_last_older_node_has_gone(strategy, vitals):
-    world = World(2, strategy)
-    world[0].learn(record(9, vitals=vitals))
-    world.cut(0)
-    world.run(60, always_writable=[0])
-    world[0].learn(record(9, vitals=vitals, state=NodeState.LEFT))
-    world.run(19, always_writable=[0])
-    world.run(2)
-    assert (world.writers(), world.questions[9]) == ([], 0)
-
-
-def test_a_node_that_is_only_known_from_an_accusation_is_neither_asked_nor_taken_for_an_old_one():
+def test_a_node_that_is_only_known_from_an_accusation_gives_no_quorum():
     world = World(2, LEASE)
     world[0].learn(record(9, vitals=NO_VITALS, state=NodeState.SUSPECT))
     world.cut(0)
     world.run(20)
-    assert (world.writers(), world.questions[9]) == ([], 0)
+    assert world.writers() == []
 
 
 @pytest.mark.medium

@@ -16,9 +16,9 @@ from rpcnet.quorum import KeepMajority, KeepOldest, StaticQuorum
 MAJORITY = KeepMajority()
 
 
-def after_isolation(others="bcde", strategy=MAJORITY, released=""):
+def after_isolation(others="bcde", strategy=MAJORITY):
     """Return node a at the end of an isolation of two seconds."""
-    node = Watcher(info("a"), PartitionConfig(strategy=strategy), map(info, others), released)
+    node = Watcher(info("a"), PartitionConfig(strategy=strategy), map(info, others))
     node.settle()
     isolate(node)
     return node
@@ -170,11 +170,6 @@ def test_a_round_asks_the_sixteen_members_whose_ids_follow_the_own_id():
     answer(node, first_round)
     answer(node, asked(node, 0.5))
     assert node.writable
-
-
-def test_nodes_that_do_not_know_the_question_are_not_asked():
-    node = after_isolation(strategy=StaticQuorum(3), released="e")
-    assert asked(node) == list("bcd")
 
 
 def test_a_node_without_a_strategy_asks_nobody():
