@@ -14,7 +14,7 @@ import functools
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from random import Random
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, TypeVarTuple, Unpack, cast, overload
+from typing import Any, Protocol, TypeVar, TypeVarTuple, Unpack, cast, overload
 
 import attrs
 
@@ -23,7 +23,6 @@ from ._clients.argument_copies import copied_arguments, sends_arguments
 from ._clients.by_name import MethodsByName
 from ._clients.cluster_caller import ClusterCaller
 from ._clients.demand import UnseenDemand
-from ._clients.former_attributes import former_attribute
 from ._clients.middleware import ClientCall
 from ._clients.nursery import ClusterNursery, open_cluster_nursery
 from ._clients.prewarming import ConnectionPrewarmer, WarmBlock
@@ -143,12 +142,6 @@ class ClusterClient:
             host.registry, self._caller.choose_among, self._caller.view_of, host.endpoint.pump.clock.current_time
         )
         """The nodes that serve something, and how many calls of this client are in flight on each."""
-
-    if not TYPE_CHECKING:  # so that type checkers still report misspelt names
-
-        def __getattr__(self, name: str) -> object:
-            """Return an attribute that clients used to inherit from an internal class, with a warning."""
-            return former_attribute(self, name)
 
     @property
     def name(self) -> str:

@@ -16,8 +16,6 @@ import griffe
 import pytest
 from packaging.requirements import Requirement
 
-import rpcnet.testing
-
 pytestmark = pytest.mark.slow  # `make check` runs it
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -26,13 +24,13 @@ RELEASES = (
 )  # fmt: skip
 """The released commits, oldest first. The tests of mixed clusters run the last one."""
 
-FORMER_ATTRIBUTES = (
-    *("begin", "call", "call_on", "choose", "close", "deadline", "end_failed", "explain", "finish", "give_up"),
-    *("middleware", "open", "retry", "send_all", "send_now", "send_requests", "thread", "unary"),
-)
-"""``ClusterClient.__getattr__`` provides them, which the source does not show."""
 
-DELIBERATE: dict[str, set[str]] = {}
+DELIBERATE = {
+    "c9d0afcd": {  # These only served programs and pickles of earlier releases.
+        f"- `{name}`: *Public object was removed*"
+        for name in ("ClusterClient.__getattr__", "ClusterClient.__setstate__", "Connection.__setstate__")
+    },
+}
 """Accepted incompatible changes since a release, each with the reason."""
 LAST_RELEASE = [pytest.param(RELEASES[-1], marks=pytest.mark.slow)]
 """The parameters of a test that runs the last release."""
@@ -122,19 +120,6 @@ def checkout():
 def test_all_released_names_and_parameters_still_exist(release, checkout, tmp_path):
     unpack_release(release, tmp_path, will_run=False)
     assert incompatible_changes(read_package(tmp_path), checkout) == DELIBERATE.get(release, set())
-
-
-def test_former_attributes_of_a_client_exist_but_warn_and_are_not_listed():
-    async def scenario(cluster):
-        (node,) = await cluster.start(1)
-        client = node.node.client
-        for name in FORMER_ATTRIBUTES:
-            with pytest.warns(DeprecationWarning, match=f"ClusterClient.{name} is internal") as caught:
-                getattr(client, name)
-            assert caught[0].filename == __file__
-            assert name not in dir(client)
-
-    rpcnet.testing.run(scenario)
 
 
 def test_removed_names_and_parameters_are_detected(tmp_path):

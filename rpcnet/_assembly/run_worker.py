@@ -8,7 +8,7 @@ application, and the other arguments are inherited file descriptors:
 * ``CLAIMS`` is a pipe in which the node puts a permission for each call that it sends. The process must read that
   permission before it starts the call. So the node can take a call back, by reading the permission first.
 * ``INSPECTION`` lets the node ask which calls are running, even if the event loop of this process is blocked.
-* ``PARTS`` passes large arguments that several calls share. An old node does not pass this descriptor.
+* ``PARTS`` passes large arguments that several calls share.
 
 This file prepares the process, imports the application, and starts the event loop. ``worker_process.py`` does the rest.
 
@@ -18,8 +18,7 @@ The rules of this file:
   process of a service, and the node needs its worker processes to finish the running calls during its shutdown.
 * If an error occurs before the worker process is ready, it is sent to the node, which decides what follows.
 * The node may run an older release than this process, because rpcnet may have been upgraded on disk while the node was
-  running. So the settings of older releases must still be understood. A *version*, such as 1 or 2, is that of the
-  protocol on ``SOCKET``, and not a release such as 0.8.0.
+  running. So the settings of the previous release must still be understood.
 """
 
 from __future__ import annotations
@@ -70,7 +69,6 @@ from rpcnet._services.application import (
     users_traceback,
 )
 from rpcnet._services.inheritance import Inheritance, is_rpcnet_command
-from rpcnet._services.scripts import Script
 from rpcnet._util.default_log import start_default_log
 from rpcnet._util.fork_signals import handle_except_in_forks
 from rpcnet._util.hidden import Hidden
@@ -133,16 +131,16 @@ def _run_application(
         app: the name of the application.
         settings: what the node has sent.
         sock: the connection with the node.
-        descriptors: ``CLAIMS``, ``INSPECTION`` and, unless the node is old, ``PARTS``.
+        descriptors: ``CLAIMS``, ``INSPECTION`` and ``PARTS``.
         services: receives the service objects, so that the caller can release them afterwards.
         signal_exit: postpones a ``sys.exit`` in a signal handler until the services have been left.
     """
     homes = Homes()  # Some services need all of their code to run in one thread, their *home*. This object assigns it.
     # The environment variables that the node has already read. If the application sets one of them while it is loaded,
     # the node does not see the new value, so `warn_of_changes` below logs a warning.
-    read_variables = ReadVariables(settings.get("read_variables", ()))  # A node of 0.8.0 or earlier names none.
+    read_variables = ReadVariables(settings["read_variables"])
     # Whether this process runs the tasks of a `concurrent.futures` executor, instead of the application's services.
-    is_executor = settings.get("is_executor", False)  # A node of 0.9.0 or earlier does not say.
+    is_executor = settings["is_executor"]
 
     async def serve() -> None:
         """Create the service objects from ``application``, which is imported below, and serve them."""
@@ -202,11 +200,10 @@ def _report_failure(error: BaseException, sock: ProcessSocket) -> None:
 
 def _agree_on_version(sock: ProcessSocket, settings: Mapping[str, Any]) -> bool:
     """Return whether this process understands its node's version of the protocol, and tell the node the outcome."""
-    if not OLDEST_NODE_VERSION <= settings["version"] <= SOCKET_VERSION:
+    if not OLDEST_NODE_VERSION <= settings.get("version", 0) <= SOCKET_VERSION:
         sock.tell(Message.FAILED, (True, OTHER_VERSION))
         return False
-    if settings["version"] > 1:  # The reply was added to the protocol after version 1.
-        sock.tell(Message.VERSION, SOCKET_VERSION)
+    sock.tell(Message.VERSION, SOCKET_VERSION)
     return True
 
 
@@ -272,25 +269,11 @@ def _receive_settings(sock: ProcessSocket) -> Mapping[str, Any] | None:
         # `frames` is empty as long as only a part of the message has arrived.
         if frames:
             settings: dict[str, Any] = message_of(frames[0])[1]  # A message is (kind, argument).
-            # The oldest nodes send no version. Version 1 came with 0.4.0, which also added the setting `prefer_zone`.
-            settings.setdefault("version", 1 if "prefer_zone" in settings["rpc"] else 0)
             settings["arguments"] = Hidden(settings["arguments"])
-            settings["inheritance"] = _take_inheritance(settings)
+            settings["inheritance"] = Inheritance.from_data(settings["inheritance"])
             settings["node"]["security"] = Hidden(settings["node"].get("security"))
             return settings
     return None
-
-
-def _take_inheritance(settings: dict[str, Any]) -> Inheritance:
-    """Return the state of the parent program that this process has to adopt, such as ``sys.argv``."""
-    if "inheritance" in settings:
-        return Inheritance.from_data(settings["inheritance"])
-    # A node of version 1 or 2 only sends its script, if any.
-    script = settings.pop("script", None)
-    if script is None:
-        return Inheritance()
-    path, module_name, argv = script[:3]
-    return Inheritance(script=Script(path, module_name), argv=argv)
 
 
 if __name__ == "__main__":

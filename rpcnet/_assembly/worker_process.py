@@ -23,7 +23,6 @@ setting ``"version"`` is the version of the node's side of this protocol.
 
 from __future__ import annotations
 
-import math
 import pickle
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -74,11 +73,6 @@ from .common import check_seeds
 
 _OF_THE_CLIENT = ("stub", "open_nursery", "workers", "registry", "events")
 """The attributes of a node that :class:`ParentNode` takes from the client of the worker process."""
-_COMPARES_SEEDS_SINCE = 3
-"""The first version of the protocol in which a node wants to know the states of this process's random generators.
-
-The node warns if several of its worker processes have the same state, because they would draw the same numbers.
-"""
 
 
 def warm_up() -> None:
@@ -207,7 +201,6 @@ class WorkerProcessAssembly:
         self._socket = sock
         self._homes = homes
         self._name = settings["name"]
-        self._node_compares_seeds = settings["version"] >= _COMPARES_SEEDS_SINCE
         self._exit_timeout: float = settings["drain_timeout"]
         """Seconds that the service objects have for leaving."""
         config = RpcConfig(**settings["rpc"])
@@ -247,13 +240,12 @@ class WorkerProcessAssembly:
         self._crash: Exception | None = None
         """The error that a service has raised after its start. :meth:`run` raises it at the end."""
 
-    async def run(self, inspection: int, parts: int | None = None) -> None:
+    async def run(self, inspection: int, parts: int) -> None:
         """Enter the services, serve until the node says stop or is gone, and leave the services.
 
         Args:
             inspection: the file descriptor through which the node asks which calls are running.
-            parts: the file descriptor through which the node passes large arguments that several calls share; None if
-                the node runs an older release.
+            parts: the file descriptor through which the node passes large arguments that several calls share.
         """
         self._health.thread = enter_run()  # Only this thread may set the health.
         # Set the context that the services and their handlers inherit. It includes all context variables that the
@@ -273,8 +265,8 @@ class WorkerProcessAssembly:
             self._homes.widen_main_stack()  # Again, because `__enter__` may have set `threading.stack_size`.
             # The services have been entered. Tell the node about this process, and then serve its calls.
             offer_own_log(self._socket)  # If the application has set up logging here, the node may log through it.
-            if self._node_compares_seeds:  # The node warns if several processes would draw the same random numbers.
-                self._socket.tell(Message.RANDOM_STATES, random_states(self._services))
+            # The node warns if several processes would draw the same random numbers.
+            self._socket.tell(Message.RANDOM_STATES, random_states(self._services))
             self._socket.tell(Message.ENTERED, list(map(self._describe, self._services)))
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._join_node, client)
@@ -327,20 +319,12 @@ class WorkerProcessAssembly:
 
             a false value           only this process is being replaced
             [elsewhere, seconds]    the node drains: the services that other nodes have, and the time until the end
-            [elsewhere]             the same from an older node, without a time limit
-            True                    the same from a node with version 1, which names no services either
         """
         self._draining.set()
         if not argument:
             return  # This process is only being replaced, so it finishes all of its calls.
         # `hand_back` refuses the waiting calls of the services in `elsewhere`, so that their callers try other nodes.
-        # With None, it refuses the waiting calls of all services.
-        if argument is True:
-            elsewhere = None
-            time_limits = []
-        else:
-            elsewhere, *time_limits = argument
-        self._table.hand_back(self._name, elsewhere, min(time_limits, default=math.inf))
+        self._table.hand_back(self._name, *argument)
 
     async def _send_metrics_on_request(self) -> None:
         while True:

@@ -24,7 +24,7 @@ import trio
 from rpcnet._builtin.admin_contract import Admin
 from rpcnet._handlers.call_listing import CallReport
 from rpcnet._net.environment import current_environment
-from rpcnet.errors import RpcNetError, Unimplemented
+from rpcnet.errors import RpcNetError
 from rpcnet.events import NodeState
 
 from .board import Board
@@ -234,10 +234,7 @@ async def ask_workers(
 
 
 async def _oldest_calls(admin: Admin) -> list[CallReport]:
-    try:
-        return (await admin.calls(_OLD, MOST_CALLS)).calls
-    except Unimplemented:  # The node runs an earlier version.
-        return []
+    return (await admin.calls(_OLD, MOST_CALLS)).calls
 
 
 @contextmanager

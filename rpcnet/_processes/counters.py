@@ -76,7 +76,7 @@ def total_client(running: Iterable[ClientCounts], ended: Iterable[ClientCounts])
     running_and_ended = running + [part for part in ended if part]
     totals: dict[str, Any] = {}
     for name in _CLIENT_TOTALS:
-        totals[name] = sum(part.get(name, 0) for part in running_and_ended)  # An older process may lack a counter.
+        totals[name] = sum(part[name] for part in running_and_ended)
     for name in ("waiting", "warm"):
         totals[name] = sum(part[name] for part in running)
 

@@ -37,7 +37,6 @@ import trio
 
 from rpcnet._core.calls.flow import GrowthBudget
 from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader, pack_head
-from rpcnet._core.calls.notes import UNKNOWN_DEPTH
 from rpcnet._core.codec.typed_arrays import ALIGNMENT, Parts, for_sending
 from rpcnet._net.host_loop import HostLoop, host_loop
 from rpcnet._net.quic.engines import frame_splitter
@@ -45,8 +44,8 @@ from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._util.hidden import Hidden
 
 SOCKET_VERSION = 3
-"""Increase it once for each release that changes the messages. Version 1 is that of rpcnet 0.4.0."""
-OLDEST_NODE_VERSION = 1
+"""Increase it once for each release that changes the messages."""
+OLDEST_NODE_VERSION = 3
 OTHER_VERSION = "has a version of rpcnet that does not work with that of its node; restart the node"
 _READ_BYTES = 120 << 10  # for a larger buffer, malloc would call mmap each time
 _JOIN_BYTES = 64 << 10
@@ -108,11 +107,11 @@ class Message(enum.IntEnum):
     TIMEOUT = 15
     """To the node: the id of a call whose handler starts now, and its timeout in seconds."""
     RANDOM_STATES = 19
-    """To a node of version 3 or later: digests of the random generators, once the services have been entered."""
+    """To the node: digests of the random generators, once the services have been entered."""
     DESCRIBE_JSON = 20
     """To the worker process: a service and a style. To the node: the same, and the description or an error's name."""
     VERSION = 21
-    """To a node of version 2 or later, before anything else: the ``SOCKET_VERSION`` of the worker process."""
+    """To the node, before anything else: the ``SOCKET_VERSION`` of the worker process."""
 
 
 class CallHeader(NamedTuple):
@@ -130,8 +129,8 @@ class CallHeader(NamedTuple):
     unused: bool
     """Keeps the positions of the later fields, which a node of 0.12.0 sends as a tuple."""
     wants_tracebacks: bool
-    note: tuple[int, bool] = (UNKNOWN_DEPTH, False)
-    """The fields of the call's ``Note``. A node of version 1 sends none."""
+    note: tuple[int, bool]
+    """The fields of the call's ``Note``."""
 
     def encode(self) -> bytes:
         """Return the encoded header, preceded by its length.

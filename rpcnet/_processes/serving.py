@@ -237,16 +237,16 @@ class ProcessServer:
         self._counters: list[object] = []
         """The argument of the latest ``Message.COUNTERS``."""
 
-    async def run(self, inspection: int, parts: int | None, count_client: Callable[[], ClientCounts]) -> None:
+    async def run(self, inspection: int, parts: int, count_client: Callable[[], ClientCounts]) -> None:
         """Serve until the node closes the socket, or until cancelled; then end the handlers.
 
         Args:
             inspection: the descriptor of the socket of ``inspection.py``.
-            parts: the descriptor of the socket of ``passed_parts.py``; None for a node of version 1.
+            parts: the descriptor of the socket of ``passed_parts.py``.
             count_client: returns the counters of the calls that this process makes.
         """
         self._count_client = count_client
-        self._parts = None if parts is None else PassedParts(parts)
+        self._parts = PassedParts(parts)
         # Tell the node when a handler with a timeout starts, so that the node can follow that timeout too.
         self._table.timeouts.tell_node = lambda call: self._socket.tell(Message.TIMEOUT, (call.call_id, call.timeout))
         # Let the pool of threads see the queued calls, and tell the dispatcher that starting a call claims it.

@@ -125,10 +125,7 @@ class Inheritance:
 
     def as_data(self) -> dict[str, Any]:
         """Return the fields as a dict, which can be serialized as CBOR."""
-        data = attrs.asdict(self, recurse=False)
-        if not self.layout:
-            del data["layout"]  # A worker process of an older release would refuse this field.
-        return data
+        return attrs.asdict(self, recurse=False)
 
     @classmethod
     def from_data(cls, data: Mapping[str, Any]) -> Self:

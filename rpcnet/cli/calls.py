@@ -119,7 +119,7 @@ class _Survey:
             text = f"{shown} does not respond; a handler may block its event loop"
             self.errors[name] = rpcnet.DeadlineExceeded(text)
         except rpcnet.Unimplemented:
-            text = f"{shown} cannot list its calls: it has an older version of rpcnet, or is not a node of a cluster"
+            text = f"{shown} cannot list its calls: it is not a node of a cluster"
             self.errors[name] = rpcnet.Unimplemented(text)
         except rpcnet.RpcNetError as error:
             self.errors[name] = rpcnet.Unavailable(f"the calls of {shown} are missing: {error}")

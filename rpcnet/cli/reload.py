@@ -34,11 +34,7 @@ def reload(
 
     async def ask(stub_of: StubMaker) -> None:
         admin = stub_of(rpcnet.Admin)
-        try:
-            digests = await (_reload_and_wait(admin) if wait else admin.reload())
-        except rpcnet.Unimplemented as error:
-            error.add_note("a node with an older rpcnet only reloads on SIGHUP")
-            raise
+        digests = await (_reload_and_wait(admin) if wait else admin.reload())
         if not wait:
             await question.show({"state": "reloading"}, "reloading")
             return

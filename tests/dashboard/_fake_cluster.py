@@ -9,7 +9,7 @@ from random import Random
 import attrs
 import trio
 
-from rpcnet import CallListing, CallReport, ClusterHealth, NodeState, PartitionStatus, Unimplemented
+from rpcnet import CallListing, CallReport, ClusterHealth, NodeState, PartitionStatus
 from rpcnet._builtin.admin_contract import Admin, EventReport, MemberReport, MethodReport, NodeReport
 from rpcnet._core.calls.call_meter import DURATIONS
 from rpcnet._dashboard import ClusterSource
@@ -175,8 +175,7 @@ class WorldAdmin(Admin):
     @rpc(idempotent=True)
     async def calls(self, older_than: float = 0.0, limit: int = 100, stacks: bool = False) -> CallListing:
         assert not stacks
-        if (calls := self._world.calls.get(self._world.members[self._id].name)) is None:
-            raise Unimplemented("no such method")
+        calls = self._world.calls.get(self._world.members[self._id].name, [])
         return CallListing(calls, len(calls))
 
     @rpc(idempotent=True)

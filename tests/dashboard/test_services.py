@@ -188,7 +188,7 @@ def test_events_are_described_in_plain_words(event, detail):
     assert detail_of(EventReport(type(event).__name__, 0.0, as_line(event), fields)) == detail
 
 
-async def test_the_oldest_calls_of_all_nodes_are_listed_and_an_older_node_keeps_its_figures(autojump_clock):
+async def test_the_oldest_calls_of_all_nodes_are_listed(autojump_clock):
     world, book = world_of(a=["shop"], b=["shop"], released=["shop"]), CallBook()
     change(world, "released", load=1)
     for age in range(1, 15):

@@ -309,9 +309,6 @@ class _Client:
         # The keys of `_shared` are ids of objects, which mean nothing in another process.
         return vars(self) | {"_shared": {}}
 
-    def __setstate__(self, state: dict[str, object]) -> None:
-        vars(self).update(state, _shared={})  # the pickles of earlier releases lack it
-
     def __repr__(self) -> str:
         """Return what it connects to."""
         return f"<rpcnet.ext.sync.{type(self).__name__} of {self._source}>"
