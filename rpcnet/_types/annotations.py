@@ -477,31 +477,6 @@ def _partial_if_recent(field: Field) -> Field:
     return field if rest is field.annotation or rest is OPAQUE else attrs.evolve(field, is_partial=True)
 
 
-def older_annotation(owner: Annotation, field: Field) -> Any:
-    """Return the annotation with which 0.4.0 sends a field that has recent types. Schemas list it for older peers.
-
-    The result is None if 0.4.0 sends the field as this version does, or cannot send the field at all. ``Any`` means
-    that 0.4.0 delegates the field to pydantic.
-    """
-    rest = _without_recent(field.annotation)
-    if rest is OPAQUE:
-        # For 0.4.0, the whole field is opaque. It treats that as `_key_without_opaque` and `_pydantic_field` do.
-        if field.is_optional and is_typed_dict(owner.type):
-            return type(None)
-        return Any if field.is_optional and _is_pydantic(owner) else None
-    if _is_pydantic(owner):
-        # 0.4.0 delegates the field if it contains a plain class that 0.4.0 cannot send. That is a class with an inner
-        # field of which nothing is left, and for which the branch above has no remedy, and so returns None.
-        plain_classes = (part for part in _outside_models(rest) if part.form is Form.CLASS and not _is_pydantic(part))
-        for part in plain_classes:
-            for inner in fields_of(part).values():
-                if _without_recent(inner.annotation) is OPAQUE and not older_annotation(part, inner):
-                    return Any  # 0.4.0 cannot send a field of this inner class, so it delegates the outer field.
-        if rest is not field.annotation and serializes_field(owner.type, field.name):
-            return Any  # As in `_pydantic_field`, the class's own serializer takes precedence over narrowing.
-    return None if rest is field.annotation else rest
-
-
 def _outside_models(annotation: Any) -> list[Annotation]:
     """Return the parts of an annotation, without looking at the fields of pydantic classes."""
     return [part for _, _, part in _walk("", annotation, {}, lambda cls: not _is_pydantic(cls), with_extra=False)]

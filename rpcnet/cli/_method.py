@@ -74,13 +74,11 @@ async def _save(results: AsyncIterator[bytes], files: Transfer, target: Path, pr
 
 
 def _without_optional_frames(method: MethodSchema) -> MethodSchema:
-    """Return a copy of the method without the fields that also work if the library for frames is missing.
-
-    Release 0.4.0 could not send frames in some fields of classes, and sent another type there. The description of such
-    a field names that other type as its ``older_type``.
-    """
+    """Return a copy of the method without the fields that also work without frames: optional ones, and unions."""
     definitions = {
-        name: attrs.evolve(named, fields=tuple(field for field in named.fields if field.older_type is None))
+        name: attrs.evolve(
+            named, fields=tuple(field for field in named.fields if field.required and field.type.type != "union")
+        )
         for name, named in method.definitions.items()
     }
     return attrs.evolve(method, definitions=definitions)

@@ -25,9 +25,8 @@ The rules of this file:
   error, the client must be able to read its fields.
 * A description comes from a peer, so the work only grows with its length, and at most ``MAX_PROBLEMS`` are reported.
 
-Three problems are not found here, and only show when a call sends such a value: an int that is too large for the
-reader's float; a dict with keys other than text inside an ``Any`` that the reader ignores; and a data frame in a field
-for which the reader has the type of release 0.4.0 (see ``FieldSchema.older_type``).
+Two problems are not found here, and only show when a call sends such a value: an int that is too large for the
+reader's float, and a dict with keys other than text inside an ``Any`` that the reader ignores.
 """
 
 from __future__ import annotations
@@ -119,19 +118,6 @@ def _compare(client: Side, server: Side) -> Changes:
 def _is_plain_data(schema: TypeSchema) -> bool:
     """Return whether a type and all its parts are sent as they are, without any conversion."""
     return all(not part.tags and not part.message and part.exact_type in _PLAIN_DATA for part in flatten(schema))
-
-
-def _types_of(written: FieldSchema, read: FieldSchema) -> tuple[TypeSchema, TypeSchema]:
-    """Return the writer's and the reader's type of a field.
-
-    Usually these are the fields' ``type``. The exception is for a peer with release 0.4.0, which cannot send data
-    frames, protobuf messages or arrays of text in some fields of classes, and describes such a field with another type.
-    Later releases list that other type as the field's ``older_type``. So if one side's ``type`` equals the other side's
-    ``older_type``, the older types are compared. Parameters never have an ``older_type``.
-    """
-    if written.older_type == read.type or read.older_type == written.type:
-        return written.older_type or written.type, read.older_type or read.type
-    return written.type, read.type
 
 
 def _has_at_most_one_item(schema: TypeSchema) -> bool:
@@ -425,7 +411,7 @@ class _Comparison:
             step = f"{path}, field {name}.{field.name}"
             if field.name in sent:
                 sent_field = sent.pop(field.name)
-                self.compare(step, *_types_of(sent_field, field))
+                self.compare(step, sent_field.type, field.type)
                 if sent_field.may_be_absent:
                     self._defaults(step, sent_field, field)
                 if sent_field.may_be_absent and field.required:

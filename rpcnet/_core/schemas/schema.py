@@ -13,8 +13,6 @@ The rules of this file:
 * Where an alias contains itself, the repetition is described as ``any``. The codec still checks its values.
 * Earlier releases of rpcnet must be able to read a description, and they reject unknown types but ignore unknown keys.
   So a newer type is described as ``str`` with a ``format``, and a protobuf message as ``bytes`` with a ``message``.
-* Release 0.4.0 cannot send data frames, protobuf messages or arrays of text in some fields of classes, and expects
-  another type there. The description of such a field has both types; see :class:`FieldSchema`.
 * The same classes are used to write and to read descriptions. A description may come from a peer, so an invalid one is
   rejected with the place of the error.
 """
@@ -39,7 +37,6 @@ from rpcnet._types.annotations import (
     extra_of,
     fields_of,
     is_secret,
-    older_annotation,
     parts,
     root_of,
     shared_types,
@@ -141,15 +138,7 @@ class TypeSchema:
 
 @attrs.frozen
 class FieldSchema:
-    """A parameter of a method, or a field of a class or of an error.
-
-    If release 0.4.0 expects another type for the field, the two types change places in plain data, because that release
-    only reads ``type``. ``_plain`` makes this swap, and ``_with_full_type`` undoes it::
-
-                        type            older_type      full_type
-        in memory       the real type   the older type  None
-        in plain data   the older type  left out        the real type
-    """
+    """A parameter of a method, or a field of a class or of an error."""
 
     name: str
     type: TypeSchema
@@ -159,10 +148,8 @@ class FieldSchema:
     """The default value, as it would be sent; absent if JSON cannot express it."""
     may_be_absent: bool = False
     """Whether the sender may leave the field out. Other fields are always sent, even if they have defaults."""
-    older_type: TypeSchema | None = None
-    """The type that release 0.4.0 has for the same field, if that differs."""
     full_type: TypeSchema | None = None
-    """The real type while ``type`` holds the older type. It is only set on the way to and from plain data."""
+    """Where a peer of 0.12.0 puts the real type of some fields. It is read, and never written."""
 
 
 @attrs.frozen
@@ -273,7 +260,6 @@ def read_description(description: Mapping[str, Any]) -> MethodSchema:
     except Mismatch as mismatch:
         place = mismatch.path[:_MAX_PLACE] or "it"
         raise ValueError(f"not the description of a method: {place}: {mismatch.problem[:_MAX_PLACE]}") from None
-    # Restore the real types of the fields that have an older type for release 0.4.0; see `FieldSchema`.
     for name, named in method.definitions.items():
         method.definitions[name] = attrs.evolve(named, fields=tuple(map(_with_full_type, named.fields)))
     _check_names(method)
@@ -281,10 +267,10 @@ def read_description(description: Mapping[str, Any]) -> MethodSchema:
 
 
 def _with_full_type(field: FieldSchema) -> FieldSchema:
-    """Return a field from plain data with its real type as ``type``. This undoes the swap in ``_plain``."""
+    """Return a field from plain data with its real type as ``type``."""
     if field.full_type is None:
         return field
-    return attrs.evolve(field, type=field.full_type, older_type=field.type, full_type=None)
+    return attrs.evolve(field, type=field.full_type, full_type=None)
 
 
 def _check_names(method: MethodSchema) -> None:
@@ -313,7 +299,6 @@ def every_type(method: MethodSchema) -> Iterator[TypeSchema]:
     for named in method.definitions.values():
         fields += named.fields
     waiting = [method.result, *(field.type for field in fields)]
-    waiting += [field.older_type for field in fields if field.older_type is not None]
     waiting += [named.extra for named in method.definitions.values() if named.extra is not None]
     if method.requests is not None:
         waiting.append(method.requests)
@@ -348,9 +333,6 @@ def _literal(value: Any) -> Any:
 
 def _plain(description: Any) -> Any:
     """Convert a description to plain data. Attributes that have their default values are left out."""
-    if isinstance(description, FieldSchema) and (older := description.older_type) is not None:
-        # Release 0.4.0 only reads `type`. So the older type goes there, and the real type moves to `full_type`.
-        description = attrs.evolve(description, type=older, older_type=None, full_type=description.type)
     if (fields := _defaults(type(description))) is not None:  # type: ignore[arg-type]
         return {name: _plain(value) for name, default in fields if (value := getattr(description, name)) != default}
     if isinstance(description, dict):
@@ -485,7 +467,7 @@ class _Describer:
         """Describe the fields of a class, or the members of an enum."""
         cls = described.type
         if described.form is Form.CLASS:
-            fields = self._fields(fields_of(described), described)
+            fields = self._fields(fields_of(described))
             extra = extra_of(described)
             return NamedSchema("class", fields=fields, extra=None if extra is None else self.read(extra))
         values = {name: member.value for name, member in cls.__members__.items()}
@@ -505,8 +487,8 @@ class _Describer:
         is_unknown = field.delegate is not None and field.default is not None
         return ABSENT if is_unknown else self._default(field.annotation, field.default)
 
-    def _fields(self, fields: Mapping[str, Field], owner: Annotation | None = None) -> tuple[FieldSchema, ...]:
-        """Describe the fields of the class ``owner``, or of an error if that is None."""
+    def _fields(self, fields: Mapping[str, Field]) -> tuple[FieldSchema, ...]:
+        """Describe the fields of a class or of an error."""
         return tuple(
             FieldSchema(
                 field.name,
@@ -514,7 +496,6 @@ class _Describer:
                 required=not field.is_optional,
                 default=self._field_default(field),
                 may_be_absent=field.may_be_absent,
-                older_type=self.read(older) if owner and (older := older_annotation(owner, field)) else None,
             )
             for field in fields.values()
         )

@@ -340,18 +340,6 @@ def test_an_array_of_text_arrives_with_its_dtype(dtype: str) -> None:
             np.testing.assert_array_equal(found, value, strict=True)
 
 
-def test_a_field_with_an_array_of_text_matches_the_same_field_of_an_older_node() -> None:
-    def described(kind: Any) -> Any:
-        cls = dataclasses.make_dataclass("Job", [("source", kind)])
-        return describe_method(codec(cls, result=cls).definition)
-
-    new, old = described(str | array_of("str_")), described(str)
-    assert new["definitions"]["Job"]["fields"][0]["type"] == {"type": "str"}
-    assert read_description(new).definitions["Job"].fields[0].type.type == "union"
-    assert differences(new, old) == differences(old, new) == []
-    assert differences(new, described(str | array_of("bytes_")))
-
-
 def test_a_long_array_of_strings_is_captured() -> None:
     words = np.full(140_000, "tea", object)
     captured = copy_of_arguments(words)
