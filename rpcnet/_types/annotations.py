@@ -47,7 +47,7 @@ from rpcnet.errors import ConfigError
 
 from .aliases import filled, without_alias
 from .annotation_cache import cached_by_identity, forget_annotations
-from .arrays import TypedArray, read_array_type
+from .arrays import TypedArray
 from .betterproto_messages import is_betterproto_message, warn_of_lost_presence
 from .constraints import Constraint, with_constraints
 from .custom_types import CUSTOM_TYPES, is_library_scalar, is_library_type, is_message_type
@@ -310,29 +310,14 @@ def runtime_types(annotation: Any) -> tuple[type, ...]:
 
 # --- the fields of classes
 #
-# There are two reasons why a field may be sent with another annotation than its class declares.
-#
-# 1. rpcnet cannot convert a part of the annotation. Users often cannot change a class, for example one from an SDK, so
-#    one exotic field should not make it unusable. There are two remedies, which `delegation.py` implements:
+# A field is sent with another annotation than its class declares if rpcnet cannot convert a part of the annotation.
+# Users often cannot change a class, for example one from an SDK, so one exotic field should not make it unusable.
+# There are two remedies, which `delegation.py` implements:
 #    * The field is *narrowed*: the exotic members of its unions are left out, so `str | Callable` is sent as `str`.
 #      A type is *unknown* if rpcnet has no conversion for it, and *opaque* if pydantic has none either, like that
 #      function. A plain class leaves out all unknown types. A pydantic class only leaves out the opaque types.
 #    * In a pydantic class, the field is *delegated*: it is sent as the JSON data that pydantic writes for it.
 #    After either remedy, `Field.declared` has the annotation that the class declares.
-#
-# 2. Nodes of different rpcnet versions call each other. If a released version narrows or delegates a field, this
-#    version must do the same, even if it has since learned to convert the field. That is the *released encoding*.
-#    For example, version 0.4.0 sends a field `bool | np.bool_` as `bool`, so this version does too.
-#    * The *library types* are classes of other libraries that rpcnet converts: data frames and the like, the scalars
-#      of numpy and pandas, and protobuf messages.
-#    * The *recent* types are those that 0.4.0 could not send: the library types, and arrays of text.
-#
-#        version   what it leaves out of unions   the functions that stay compatible with it
-#        0.4.0     all recent types               `_partial_if_recent`, `_has_own_conversion`, `older_annotation`
-#        0.5.0     library scalars and messages   `_also_unusable_types`
-#        0.9.0     messages                       `_has_message_beside_other_type`
-#
-#    `_with_released_unions` has one step for each of these versions.
 #
 # A *plain class* is a class with fields that is not one of pydantic's, such as a dataclass. If such a class loses an
 # unknown type, its field gets the flag `is_partial`. A pydantic class that contains the plain class then delegates it,
@@ -366,7 +351,7 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
         }
     # Plain classes, here, and typed dicts, below, can only narrow their fields. pydantic's classes can also delegate.
     if not is_typed_dict(described.type) and not _is_pydantic(described):
-        return {name: _with_known_members(_partial_if_recent(field)) for name, field in fields.items()}
+        return {name: _with_known_members(field) for name, field in fields.items()}
     token = _adapting.set((*_adapting.get(), described))
     try:
         if is_typed_dict(described.type):
@@ -412,7 +397,7 @@ def _key_without_opaque(field: Field) -> Field:
         rest = type(None)  # The dict can still be sent as long as it has no value for this key.
     if rest is OPAQUE or rest is field.annotation:
         return field
-    return _with_released_unions(attrs.evolve(field, annotation=rest, declared=field.annotation))
+    return attrs.evolve(field, annotation=rest, declared=field.annotation)
 
 
 def _pydantic_field(owner: Annotation, field: Field) -> Field:
@@ -422,10 +407,10 @@ def _pydantic_field(owner: Annotation, field: Field) -> Field:
     """
     if _has_converter(field.annotation):
         # rpcnet can convert the whole field. But if the class has a serializer of its own for a recent type, such as a
-        # data frame, then 0.4.0 delegates the field, and so must this version.
+        # data frame, then that serializer is used.
         if _has_own_conversion(owner, field):
             return delegated(owner.type, field)
-        return _with_released_unions(field)
+        return field
 
     # rpcnet cannot convert the whole field. See what is left without the opaque members of its unions.
     try:
@@ -439,42 +424,13 @@ def _pydantic_field(owner: Annotation, field: Field) -> Field:
         return delegated(owner.type, field) if field.is_optional else field
     if rest is not field.annotation and _has_converter(rest):
         # rpcnet can convert what is left, so narrowing is enough.
-        return _with_released_unions(attrs.evolve(field, annotation=rest, declared=field.annotation))
+        return attrs.evolve(field, annotation=rest, declared=field.annotation)
     return delegated(owner.type, field)
 
 
 def _is_recent(part: Annotation) -> bool:
-    """Return whether 0.4.0 could not send a type. Programs may therefore have their own ways to send it."""
+    """Return whether a type is of another library, or an array of text. Programs may have their own way to send it."""
     return is_library_type(part.type) or (part.form is Form.ARRAY and part.arguments[0].has_text)
-
-
-def _without_recent(annotation: Any) -> Any:
-    """Return what 0.4.0 sends of an annotation: its unions without the recent types, or ``OPAQUE`` if nothing is left.
-
-    If the annotation has no recent types, the result is the same object.
-    """
-
-    def is_recent(part: Any) -> bool:
-        with contextlib.suppress(Unsupported):
-            if is_library_type(part):
-                return True
-            array = read_array_type(part)  # None, or the class of the array and its details.
-            return array is not None and array[1].has_text
-        return False
-
-    with contextlib.suppress(Unsupported):
-        return without_opaque(annotation, is_recent)
-    return annotation
-
-
-def _partial_if_recent(field: Field) -> Field:
-    """Set ``Field.is_partial`` for a field of a plain class if it has a recent type in a union, beside other types.
-
-    0.4.0 narrows such a field. If a pydantic class contains the plain class, 0.4.0 therefore delegates the plain class
-    as a whole. The flag makes this version do the same; see :func:`_has_converter`.
-    """
-    rest = _without_recent(field.annotation)
-    return field if rest is field.annotation or rest is OPAQUE else attrs.evolve(field, is_partial=True)
 
 
 def _outside_models(annotation: Any) -> list[Annotation]:
@@ -495,57 +451,6 @@ def _has_own_conversion(owner: Annotation, field: Field) -> bool:
     return bool(recent) and serializes_types(owner.type, field.name, recent, list(hints))
 
 
-def _has_message_beside_other_type(annotation: Any) -> bool:
-    """Return whether an annotation has a union of a protobuf message and some other type, apart from None.
-
-    The fields of classes are not examined.
-    """
-    unions = (part for part in _outside_classes(annotation) if part.form is Form.UNION)
-    for union in unions:
-        members = [member for member in union.arguments if member is not type(None)]
-        # `without_opaque` leaves nothing of a member that is a message.
-        others = [member for member in members if without_opaque(member, is_message_type) is not OPAQUE]
-        if 0 < len(others) < len(members):
-            return True
-    return False
-
-
-def _with_released_unions(field: Field) -> Field:
-    """Narrow a field that has library types in its unions, if released versions send it without those types.
-
-    There are three steps, for 0.9.0, 0.5.0 and 0.4.0. Each step removes the library types that its version leaves out.
-    The field is only narrowed to that result if some type remains, and under the condition that the step explains.
-    """
-
-    def count_tags(annotation: Any) -> int:
-        """Count the members that are sent with a tag, apart from the classes of other libraries."""
-        unions = (part for part in _outside_classes(annotation) if part.form is Form.UNION)
-        return sum(not is_library_type(member) for union in unions for member in union_tags(union.arguments))
-
-    with contextlib.suppress(ConfigError, Unsupported):
-        rest = without_opaque(field.annotation, is_message_type)
-        if rest is not field.annotation and rest is not OPAQUE and _has_message_beside_other_type(field.annotation):
-            # `str | Message` becomes `str`. 0.9.0 sends only the other types, and adding the message would change the
-            # contract, and how the field's JSON is read.
-            field = _narrowed(field, rest)
-        rest = without_opaque(field.annotation, lambda part: is_library_scalar(part) or is_message_type(part))
-        if rest is not field.annotation and rest is not OPAQUE and _without_recent(rest) is not rest:
-            # `DataFrame | np.float64` becomes `DataFrame`. What remains has a recent type, such as a frame. 0.5.0 sends
-            # that type, but not scalars or protobuf messages.
-            field = _narrowed(field, rest)
-        rest = without_opaque(field.annotation, is_library_type)
-        if rest not in (field.annotation, OPAQUE, type(None)) and count_tags(rest) < count_tags(field.annotation):
-            # `bool | np.bool_` becomes `bool`. With the library type, the other members would need tags, which would
-            # change how they are sent.
-            return _narrowed(field, rest)
-    return field
-
-
-def _narrowed(field: Field, annotation: Any) -> Field:
-    """Return a field that is sent with a narrower annotation, and that remembers how its class declares it."""
-    return attrs.evolve(field, annotation=annotation, declared=field.declared or field.annotation)
-
-
 def _with_known_members(field: Field) -> Field:
     """Narrow a field of a plain class or a typed dict to those members of its unions that rpcnet can send.
 
@@ -556,9 +461,8 @@ def _with_known_members(field: Field) -> Field:
     except Unsupported:
         return field
     if rest is field.annotation or rest is OPAQUE or rest is type(None):
-        return _with_released_unions(field)
-    known = attrs.evolve(_narrowed(field, rest), is_partial=True)
-    return _with_released_unions(known)
+        return field
+    return attrs.evolve(field, annotation=rest, declared=field.declared or field.annotation, is_partial=True)
 
 
 def _may_hold_other_types(owner: Annotation, field: Field) -> bool:
@@ -585,8 +489,7 @@ def _also_unusable_types(field: Field, is_left_out: Callable[[Any], bool]) -> Ca
 
     * Each type that ``is_left_out`` selects.
     * Each library scalar and protobuf message, but only if the field cannot be sent as it is. Such a type can make a
-      field unusable, for example if it cannot be told apart from another member of its union. 0.5.0 left these types
-      out, and could send the field.
+      field unusable, for example if it cannot be told apart from another member of its union.
     """
 
     def is_unusable(annotation: Any) -> bool:

@@ -13,13 +13,10 @@ from rpcnet.testing import local_cluster
 
 @dataclasses.dataclass
 class Weights:
-    """0.5.0 leaves out the scalars."""
-
-    rows: float | np.float64 | pd.Series
-    columns: pd.Series | np.int64
+    rows: pd.Series
+    columns: pd.Series
     is_final: bool | np.bool_ = True
     by_id: dict[int | np.int64, str] = dataclasses.field(default_factory=lambda: {1: "a"})
-    scale: str | np.float64 = "auto"
 
 
 @rpcnet.service

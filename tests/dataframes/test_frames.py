@@ -12,7 +12,7 @@ import time
 import tracemalloc
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Annotated, Any, NewType
+from typing import Annotated, Any
 
 import numpy as np
 import pydantic
@@ -320,18 +320,12 @@ def test_a_conversion_by_pydantic_wins():
     assert as_data(Own(**data)) == arrived(Own(**data)).model_dump() == data
 
 
-def test_classes_that_worked_without_their_frames_keep_their_encoding():
+def test_a_field_sends_a_frame_beside_a_dict():
     @dataclasses.dataclass
     class Job:
         source: dict[str, int] | pd.DataFrame
-        cache: pd.DataFrame = dataclasses.field(init=False, default_factory=sales)
 
-    @dataclasses.dataclass
-    class NewJob:
-        source: dict[str, int] | NewType("Frame", pd.DataFrame)
-
-    assert as_data(Job({"a": 1})) == {"source": {"a": 1}}
-    assert_same(sales(), arrived(NewJob(sales())).source)
+    assert_same(sales(), arrived(Job(sales())).source)
 
 
 def test_the_command_needs_no_pandas_for_a_field_that_works_without_frames(monkeypatch):

@@ -162,9 +162,6 @@ rpcnet.register_type(Money, sent_as=bytes, encode=Money.SerializeToString, decod
 
 @dataclasses.dataclass
 class Unions:
-    blob: Product | bytes
-    several: Product | Query | str
-    note: Product | str = ""
     cached: Product = dataclasses.field(init=False, default_factory=Product)
 
 class Written(pydantic.BaseModel, arbitrary_types_allowed=True):
@@ -175,11 +172,11 @@ class Written(pydantic.BaseModel, arbitrary_types_allowed=True):
 
 class Keys(typing.TypedDict, total=False):
     product: Product
-    name: Product | str
+    name: str
 
 class Model(pydantic.BaseModel, arbitrary_types_allowed=True):
     product: Product | None = None
-    name: Product | str
+    name: str
 
 @rpcnet.service
 class Old:
@@ -192,7 +189,7 @@ class Old:
 contract = contract_of(definition_of(Old))
 codecs = contract.codecs(32, 1 << 20)
 bodies = [
-    codecs["same"].encode_arguments((Money(units=1), Unions(b"a", "b"), Written(query=Query(id=3))), {}).hex(),
+    codecs["same"].encode_arguments((Money(units=1), Unions(), Written(query=Query(id=3))), {}).hex(),
     codecs["wider"].encode_arguments(({"name": "a"}, Model(name="b")), {}).hex(),
 ]
 print(json.dumps({"bodies": bodies, "hash": contract.hashes["same"], "descriptions": contract.descriptions}))

@@ -139,13 +139,7 @@ def _advice(expected: str, value: object) -> str:
 
 def _message_advice(kind: type) -> str:
     """Return advice for a protobuf message in the wrong place; empty for other classes."""
-    if not is_message_type(kind):
-        return ""
-    name = kind.__name__
-    return (
-        "; a protobuf message needs its class in the annotation. "
-        f"In a field whose union also has other types, write NewType('Sent{name}', {name})"
-    )
+    return "; a protobuf message needs its class in the annotation" if is_message_type(kind) else ""
 
 
 def _is_buffer(value: Any) -> bool:

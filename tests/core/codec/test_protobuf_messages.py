@@ -456,29 +456,8 @@ def model_with_field(annotation):
 
 
 @pytest.mark.parametrize("holder", [class_with_field, model_with_field])
-@pytest.mark.parametrize(
-    ("annotation", "released"),
-    [
-        (Product | str, str),
-        (Product | bytes, bytes),
-        (Product | Query | str | None, str | None),
-        (list[Product | int], list[int]),
-        (list[Product] | str, str),
-        (set[Product | str], set[str]),
-        (dict[Product | str, int], dict[str, int]),
-    ],
-    ids=str,
-)
-def test_a_field_that_earlier_releases_send_without_its_messages_keeps_its_contract(holder, annotation, released):
-    assert described(holder(annotation)) == described(holder(released))
-
-
-@pytest.mark.parametrize("holder", [class_with_field, model_with_field])
-def test_such_a_field_needs_a_new_type_for_its_messages(codec_of, holder):
-    refusing = holder(Product | str)
-    with pytest.raises(TypeError, match=r"content: expected str, got Product; .*NewType\('SentProduct', Product\)"):
-        codec_of(refusing).encode_result(refusing(content=LAMP))
-    accepting = holder(NewType("SentProduct", Product) | str)
+def test_a_field_sends_a_message_beside_another_type(codec_of, holder):
+    accepting = holder(Product | str)
     codec = codec_of(accepting)
     assert codec.decode_result(codec.encode_result(accepting(content=LAMP))).content == LAMP
 
