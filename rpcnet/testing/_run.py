@@ -54,7 +54,6 @@ from ._history import NotLinearizable
 from ._observing import described
 from ._processes import Supervision, start_thread_task
 from ._schedule_listing import listing
-from ._virtual import strict_process
 from ._watchdog import MAX_TURNS, STUCK_AFTER, Watchdog
 
 TRACE_DIR_VARIABLE = "RPCNET_TRACE_DIR"
@@ -286,9 +285,7 @@ def _run_once(scenario: ScenarioFunction, seed: int, options: _Options, recorder
         with (
             watchdog,
             seeded_scheduler(seed),
-            # `trio.to_thread` runs its function after a virtual delay: in a simulated thread if the calling process is
-            # strict, and otherwise on the event loop.
-            no_threads(thread_seconds, lambda: strict_process() is not None, start_thread_task),
+            no_threads(thread_seconds, start_thread_task),  # `trio.to_thread` uses simulated threads.
             watchdog.threads.installed(),  # In simulated threads, `time.sleep` and locks wait in virtual time.
             supervision.patches,  # This undoes what the cluster replaces during the run.
         ):

@@ -45,7 +45,7 @@ from queue import SimpleQueue
 from typing import Any, NoReturn, TypeVar
 
 import trio
-from outcome import Error, Outcome, Value, acapture, capture
+from outcome import Error, Outcome, Value, acapture
 
 from rpcnet._util.threads import Portal, current_turn, set_turn
 from rpcnet._util.trio_internals import lend_run, set_thread_state, thread_state, threads_started_by
@@ -54,10 +54,6 @@ from .memory_locks import locks_take_turns
 from .patching import replaced
 
 T = TypeVar("T")
-_INLINE_HINT = (
-    "in a simulation a plain function runs in the thread of Trio itself if it is passed to trio.to_thread, so "
-    "trio.from_thread.run and run_sync fail in it; they work in programs from spawn(), and with strict=True"
-)
 
 
 class SimulatedThreads:
@@ -172,22 +168,15 @@ def _run_sync_from_thread(turn: Portal, function: Callable[..., T], *args: Any, 
 @contextmanager
 def no_threads(
     seconds: Callable[[], float | None],
-    takes_turns: Callable[[], bool] = bool,
     start_task: Callable[..., object] = trio.Nursery.start_soon,
 ) -> Iterator[None]:
     """Inside the block, keep ``trio.to_thread`` from starting free-running threads for the tasks of a simulation.
 
-    After a delay, the function runs in one of two ways:
-
-    * With ``run(strict=True)``, and in a program that ``SimulatedCluster.spawn`` has started, it gets a simulated
-      thread.
-    * Otherwise it runs *inline*, directly on the event loop, because tests written for earlier releases expect that.
-      ``trio.from_thread.run`` raises RuntimeError in such a function.
+    After a delay, the function runs in a simulated thread.
 
     Args:
         seconds: returns the delay in virtual time if the current task is in a simulation. Otherwise it returns None,
             and an ordinary thread is started.
-        takes_turns: returns whether the function gets a simulated thread. The default, ``bool()``, is always False.
         start_task: starts the task that runs the function. It gets the arguments of ``Nursery.start_soon``.
     """
 
@@ -199,8 +188,7 @@ def no_threads(
             trio.lowlevel.start_thread_soon(function, deliver, name)
         else:
             # The function must still run if its caller abandons it. So it gets a task beside the caller's own task.
-            run = _run_in_simulated_thread if takes_turns() else _run_inline
-            start_task(nursery, partial(run, delay, function, deliver), name=name)
+            start_task(nursery, partial(_run_in_simulated_thread, delay, function, deliver), name=name)
 
     with threads_started_by(start):
         yield
@@ -212,20 +200,6 @@ async def _run_in_simulated_thread(
     """Run a function of ``trio.to_thread`` in turns, and deliver its outcome."""
     # `finish` asks for a delay at the start and after each use of Trio. It always gets the one that `no_threads` drew.
     deliver(await acapture(_Turns(function, sets_state=False).finish, lambda: seconds))
-
-
-async def _run_inline(seconds: float, function: Callable[[], T], deliver: Callable[[Outcome[T]], object]) -> None:
-    """Run a function of ``trio.to_thread`` on the event loop after a delay, and deliver its outcome."""
-    try:
-        with trio.CancelScope(shield=True):
-            await trio.sleep(seconds)
-    except trio.Cancelled as killed:  # At the end of a run, `testing/_killing.py` removes the shields of all processes.
-        deliver(Error(killed))
-        raise
-    result = capture(function)
-    if isinstance(result, Error) and "call it from a thread" in str(result.error):
-        result.error.add_note(_INLINE_HINT)  # The function has used `trio.from_thread`, and Trio has refused.
-    deliver(result)
 
 
 # --- turns

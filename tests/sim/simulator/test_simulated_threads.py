@@ -162,22 +162,19 @@ def test_the_number_of_concurrent_synchronous_handlers_is_limited() -> None:
     run(scenario)
 
 
-def test_trio_to_thread_runs_in_virtual_time_without_a_thread() -> None:
+def test_trio_to_thread_runs_in_virtual_time() -> None:
     source = Path(__file__).read_text(encoding="utf-8")
 
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.set_thread_time(3.0)
-        begun, before = trio.current_time(), set(threading.enumerate())
-        assert await trio.to_thread.run_sync(threading.current_thread) is threading.current_thread()
+        begun = trio.current_time()
+        assert await trio.to_thread.run_sync(threading.current_thread) is not threading.current_thread()
         assert trio.current_time() - begun == 3.0
         assert await trio.Path(__file__).read_text(encoding="utf-8") == source
         assert trio.current_time() - begun == 6.0
-        assert set(threading.enumerate()) <= before
         with pytest.raises(ValueError, match="invalid literal"):
             await trio.to_thread.run_sync(int, "none")
-        with pytest.raises(RuntimeError, match="call it from a thread") as failed:
-            await trio.to_thread.run_sync(trio.from_thread.run_sync, trio.current_time)
-        assert "in a simulation a plain function runs" in failed.value.__notes__[0]
+        assert await trio.to_thread.run_sync(trio.from_thread.run_sync, int) == 0
         done: list[float] = []
         with trio.move_on_after(1.0) as scope:
             await trio.to_thread.run_sync(lambda: done.append(trio.current_time()))
@@ -190,7 +187,7 @@ def test_trio_to_thread_runs_in_virtual_time_without_a_thread() -> None:
 
 
 @pytest.mark.medium
-def test_asyncio_to_thread_runs_in_virtual_time_without_a_thread() -> None:
+def test_asyncio_to_thread_runs_in_virtual_time() -> None:
     @rpcnet.service(name="looped")
     class Looped:
         @rpcnet.rpc(asyncio=True)
@@ -206,7 +203,7 @@ def test_asyncio_to_thread_runs_in_virtual_time_without_a_thread() -> None:
         cluster.set_thread_time(3.0)
         seconds, is_this_thread = await one.node.stub(Looped, node=other.name).wait()
         assert seconds == pytest.approx(4.0)
-        assert is_this_thread
+        assert not is_this_thread
 
     run(scenario)
 
@@ -253,8 +250,6 @@ def test_a_function_for_a_thread_runs_on_its_node() -> None:
 async def test_outside_simulations_trio_starts_real_threads() -> None:
     with no_threads(thread_seconds):
         assert await trio.to_thread.run_sync(threading.current_thread) is not threading.current_thread()
-    with no_threads(lambda: 0.0):
-        assert await trio.to_thread.run_sync(threading.current_thread) is threading.current_thread()
     assert await trio.to_thread.run_sync(threading.current_thread) is not threading.current_thread()
 
 
