@@ -19,7 +19,7 @@ import os
 import re
 from collections.abc import Container, Iterable, Iterator, Mapping
 
-from rpcnet._util.text import mistake_in_secret, unquoted
+from rpcnet._util.text import unquoted
 
 log = logging.getLogger("rpcnet.security")
 SECRET_VARIABLE = "RPCNET_SECRET"  # noqa: S105 - the name of the variable
@@ -80,8 +80,6 @@ def secret_from_environment() -> str:
 def mistake_in_variable() -> str:
     """Return a sentence about stray characters in the secret from the environment; empty if it has none."""
     secret = os.environ.get(SECRET_VARIABLE, "")
-    if mistake := mistake_in_secret(os.fsencode(secret), SECRET_VARIABLE):
-        return mistake
     if secret == unquoted(secret):
         return ""
     what = "quotes" if secret.strip() != unquoted(secret) else "spaces or a line end"

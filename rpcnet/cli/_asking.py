@@ -41,7 +41,7 @@ import rpcnet
 from rpcnet._json.descriptions import Unreadable
 from rpcnet._json.invalid import InvalidInput
 from rpcnet._net.addresses import is_relay
-from rpcnet._net.security.secrets_file import mistake_in_default_secret
+from rpcnet._net.variables import mistake_in_variable
 from rpcnet.selectors import Selector
 
 from ._lines import print_json, print_text, wait_reader_gone
@@ -340,7 +340,7 @@ def _hints() -> Iterator[None]:
         yield
     except (rpcnet.Unauthenticated, rpcnet.SecurityError) as error:
         error.add_note("both sides need the same RPCNET_SECRET and --cluster, or certificates of the same authority")
-        if isinstance(error, rpcnet.Unauthenticated) and (mistake := mistake_in_default_secret()):
+        if isinstance(error, rpcnet.Unauthenticated) and (mistake := mistake_in_variable()):
             error.add_note(mistake)  # This is also in the log, but commands do not show their log.
         raise
     except (rpcnet.Unavailable, rpcnet.JoinError) as error:

@@ -15,7 +15,9 @@ The rules of this file:
 
 from __future__ import annotations
 
+import codecs
 import errno
+import io
 import json
 import math
 import os
@@ -30,7 +32,6 @@ import attrs
 import trio
 
 from rpcnet._builtin.event_forms import plain
-from rpcnet._util.text import LineDecoder
 
 from ._outcomes import one_line, printable, to_line
 
@@ -178,7 +179,8 @@ class InputLines:
     """An async iterator over the lines of standard input, as text."""
 
     def __init__(self) -> None:
-        self._decoder = LineDecoder()
+        self._decoder: io.IncrementalNewlineDecoder | None = None
+        self._unfinished = io.StringIO()
         self._lines: Iterator[str] = iter(())
         """The remaining lines of the latest block."""
         self._has_ended = False
@@ -196,9 +198,23 @@ class InputLines:
             if self._has_ended:
                 raise StopAsyncIteration
             block = await trio.to_thread.run_sync(_read, abandon_on_cancel=True)
-            self._lines = self._decoder.feed(block)  # An empty block is the end, and yields an unfinished last line.
             self._has_ended = not block
+            self._lines = iter(self._lines_of(block))
         return line
+
+    def _lines_of(self, block: bytes) -> list[str]:
+        """Return the lines that a block completes. An empty block is the end, and completes the last line."""
+        if self._decoder is None:
+            decoder = codecs.getincrementaldecoder(json.detect_encoding(block))()
+            self._decoder = io.IncrementalNewlineDecoder(decoder, translate=True)
+        text = self._decoder.decode(block, final=not block)
+        self._unfinished.write(text if block else f"{text}\n")
+        if block and "\n" not in text:
+            return []
+        *lines, rest = self._unfinished.getvalue().split("\n")
+        self._unfinished = io.StringIO()
+        self._unfinished.write(rest)
+        return lines
 
 
 async def input_blocks() -> AsyncGenerator[bytes, None]:

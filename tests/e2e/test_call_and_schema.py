@@ -134,9 +134,7 @@ def test_results_are_printed_immediately_and_a_signal_stops_the_wait_for_more(pr
     [
         (b"1\n\nx\n", "Printing.total: line 3 of standard input: not valid JSON: "),
         (b'1\n"2"\n', 'Printing.total: line 2 of standard input: expected int, got "2"'),
-        (b"\xff\n", "Printing.total: line 1 of standard input: is not UTF-8"),
-        ("1\n2".encode("utf-16-le"), "Printing.total: line 1 of standard input: is not text, or is UTF-16 without a "),
-        ("1\n2".encode("utf-16")[:-1], "Printing.total: line 2 of standard input: is not UTF-16"),
+        (b"\xff\n", "Printing.total: line 1 of standard input: 'utf-8' codec"),
     ],
 )
 def test_an_invalid_request_ends_the_call_and_reports_its_line(
@@ -246,13 +244,7 @@ def test_a_refused_command_names_what_saving_has_added_to_its_secret(
     printer: Server, run: Runner, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("RPCNET_SECRET", f"{SECRET}\r")
-    assert "RPCNET_SECRET has a carriage return" in run("schema", "--node", printer.address).complained
-    monkeypatch.delenv("RPCNET_SECRET")
-    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
-    (tmp_path / "rpcnet").mkdir()
-    (tmp_path / "rpcnet" / "secret").touch(mode=0o600)
-    (tmp_path / "rpcnet" / "secret").write_text(SECRET, "utf-16-le")
-    assert "secret is in UTF-16" in run("schema", "--node", printer.address).complained
+    assert "RPCNET_SECRET has spaces or a line end" in run("schema", "--node", printer.address).complained
 
 
 @pytest.mark.slow

@@ -85,25 +85,12 @@ def test_the_library_reports_a_secret_under_a_misspelt_name(
     assert caplog.messages == ["the environment variable 'RPCNET_SECERT' has no effect; did you mean RPCNET_SECRET?"]
 
 
-@pytest.mark.parametrize(
-    ("secret", "mistake"),
-    [
-        (f"\ufeff{SECRET}", "begins with a byte-order mark"),
-        (f'"\ufeff{SECRET}"', "begins with a byte-order mark"),
-        (f"\xef\xbb\xbf{SECRET}", "begins with a byte-order mark"),
-        (f"{SECRET}\r", "has a carriage return"),
-        (f"{SECRET}\r\n{SECRET[::-1]}", "has a carriage return"),
-    ],
-)
-def test_what_saving_adds_to_a_secret_counts_and_is_reported(
-    secret: str, mistake: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.mark.parametrize("secret", [f"\ufeff{SECRET}", f"{SECRET}\r"])
+def test_what_saving_adds_to_a_secret_counts(secret: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RPCNET_SECRET", secret)
     keys = rpcnet.Security.default().gossip_keys
     assert keys == rpcnet.Security.shared_secret(secret.encode()).gossip_keys
     assert keys != rpcnet.Security.shared_secret(SECRET).gossip_keys
-    ending = f"{mistake}, which counts as part of the secret"
-    assert caplog.messages == [f"RPCNET_SECRET {ending}", f"the shared secret {ending}"]
 
 
 def test_a_secret_that_a_shell_has_read_from_utf_16_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

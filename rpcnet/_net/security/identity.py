@@ -60,7 +60,7 @@ from .certificates import (
     with_claim,
 )
 from .sealing import GossipKey
-from .secrets_file import check_strength, checked_secret, derive_key, read_or_create_secret
+from .secrets_file import check_strength, derive_key, read_or_create_secret
 
 __all__ = [
     "Credentials",
@@ -137,7 +137,7 @@ class Security(ABC):
         """
         hidden = Hidden(secret)
         del secret  # The check may log, and a log handler may record the variables of this frame.
-        return _SharedSecret(checked_secret(hidden, "the shared secret"), cluster, loopback_only=False)
+        return _SharedSecret(check_strength(hidden.reveal(), "the shared secret"), cluster, loopback_only=False)
 
     @staticmethod
     @hides_variables

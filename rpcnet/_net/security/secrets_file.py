@@ -22,6 +22,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import codecs
 import logging
 import math
 import os
@@ -36,9 +37,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from rpcnet._net.variables import SECRET_VARIABLE, mistake_in_variable
-from rpcnet._util.hidden import Hidden
-from rpcnet._util.text import decode_text, has_bom, mistake_in_secret, unquoted
+from rpcnet._util.text import decode_text, unquoted
 from rpcnet.errors import SecurityError
 
 log = logging.getLogger("rpcnet.security")
@@ -88,17 +87,6 @@ def check_strength(secret: str | bytes, what: str) -> bytes:
     return material
 
 
-def checked_secret(secret: Hidden[str | bytes], what: str) -> bytes:
-    """Do what :func:`check_strength` does, and warn of characters that were probably added by accident.
-
-    The secret stays in a ``Hidden``, whose repr does not show it, because error trackers record local variables.
-    """
-    material = Hidden(check_strength(secret.reveal(), what))
-    if mistake := mistake_in_secret(material.reveal(), what):
-        log.warning("%s", mistake)
-    return material.reveal()
-
-
 def refuse_key_as_path(path: Path, setting: str) -> None:
     """Reject a key that was given in place of its file, before an error shows it as the name of a missing file.
 
@@ -107,16 +95,6 @@ def refuse_key_as_path(path: Path, setting: str) -> None:
     """
     if _KEY_TEXT.search(path.as_posix()) and not os.path.lexists(path):
         raise SecurityError(f"{setting}: must be the path of a file, not its content")
-
-
-def mistake_in_default_secret() -> str:
-    """Return a sentence about stray characters in ``RPCNET_SECRET``, or else in the user's file; empty for none."""
-    if os.environ.get(SECRET_VARIABLE):
-        return mistake_in_variable()
-    try:
-        return mistake_in_secret(_read(secret_path()), f"the secret in {secret_path()}")
-    except (OSError, SecurityError):
-        return ""
 
 
 def derive_key(material: bytes, cluster: str, purpose: str, size: int) -> bytes:
@@ -178,7 +156,7 @@ def read_or_create_secret(path: Path | None = None) -> bytes:
     try:
         if not os.path.lexists(location):
             _create(location)
-        return checked_secret(Hidden(_read(location)), f"the secret in {location}")
+        return check_strength(_read(location), f"the secret in {location}")
     except OSError as error:
         raise SecurityError(f"secret file {location}: {error.strerror or error}") from error
 
@@ -246,8 +224,6 @@ def read_key_lines(path: Path) -> Iterator[tuple[str, str]]:
         lines = decode_text(read_private(path, what), errors="replace").split("\n")
     except OSError as error:
         raise SecurityError(f"{what}: {error.strerror or error}") from error
-    except ValueError as error:
-        raise SecurityError(f"{what}: {error}") from None
     for number, line in enumerate(lines, 1):
         # A line may have a comment, and its key may be in quotes.
         if text := unquoted(line.partition("#")[0]):
@@ -255,11 +231,16 @@ def read_key_lines(path: Path) -> Iterator[tuple[str, str]]:
 
 
 def without_bom(data: bytes) -> bytes:
-    """Return the ASCII text of a file without its byte-order mark; other content is returned unchanged."""
+    """Return the ASCII text of a file without its byte-order mark; other content is returned unchanged.
+
+    Keys are derived from the result. So for any content of a secret file, the result must never change.
+    """
+    is_marked = data.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE))
     try:
-        return decode_text(data).encode("ascii") if has_bom(data) else data
+        text = decode_text(data).encode("ascii") if is_marked else data
     except ValueError:
         return data
+    return data if b"\0" in text else text
 
 
 def _read_checked(descriptor: int, what: str, location: Path, forbidden: int, *, allows_root: bool) -> bytes:

@@ -189,11 +189,9 @@ class FileSeed:
         except OSError as error:
             raise self._empty(f"cannot be read: {error.strerror or error}") from error
         is_cut = len(content) > _MAX_FILE_BYTES
-        try:
-            # With `is_cut`, the incomplete last line is dropped, because a part of an address may look valid.
-            text = decode_text(content[:_MAX_FILE_BYTES], errors="replace", is_cut=is_cut)
-        except ValueError as error:
-            raise self._empty(str(error)) from None
+        text = decode_text(content[:_MAX_FILE_BYTES], errors="replace")
+        if is_cut:  # The incomplete last line is dropped, because a part of an address may look valid.
+            text = text.rpartition("\n")[0]
         addresses, problems = _addresses_in(self.path, text)
         if is_cut:
             problems = [

@@ -24,6 +24,8 @@ from typing import Any, TypeVar
 
 import trio
 
+from rpcnet._util.file_system import sync_folder
+
 T = TypeVar("T")
 _MAX_THREADS = 4
 _readers: trio.lowlevel.RunVar[trio.CapacityLimiter] = trio.lowlevel.RunVar("rpcnet file readers")
@@ -95,14 +97,4 @@ def replace_now(path: str, data: bytes) -> None:
         with contextlib.suppress(OSError):
             draft.unlink()
         raise
-    _sync(target.parent)
-
-
-def _sync(directory: Path) -> None:
-    """Write the new directory entry to the disk too, on platforms that support it."""
-    with contextlib.suppress(OSError):
-        descriptor = os.open(directory, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+    sync_folder(target.parent)

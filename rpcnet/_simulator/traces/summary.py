@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice, zip_longest
 from typing import TypeAlias, TypeVar
 
@@ -26,6 +26,7 @@ from .calls import UNFINISHED, TracedCall, folded, is_cancellation, traced_calls
 from .clues import Clues, contains, is_id
 from .faults import ENDS_OF_PROCESS, FaultsInEffect, hosts_in, simultaneous_faults
 from .summary_lines import call_line, entry_line, fault_line, method_lines, omission_line
+from .timeline_drawing import grouped
 from .trace import TraceEntry
 
 T = TypeVar("T")
@@ -229,7 +230,7 @@ class _Story:
         log = [index for index in log if self._entries[index].word != "raises"]
         if len(calls) == 1 and is_id(clue):
             return chain([self._steps(calls[0])], map(self._entry, _from_both_ends(log)))
-        groups = _grouped(calls, lambda call: (call.method, call.server, bool(call.starts)))
+        groups = grouped(calls, lambda call: (call.method, call.server, bool(call.starts)))
         groups.sort(key=lambda group: not group[0].starts)
         queues = [map(self._call, _from_both_ends(group)) for group in groups]
         return _interleaved([map(self._entry, _from_both_ends(log)), *queues])
@@ -286,7 +287,7 @@ class _Story:
         """Yield the unusual calls. The rarer a kind of oddity is for its method, the earlier it comes."""
         unusual = [call for call in self._calls if _oddity(call) and self._may_matter(call)]
         unusual.sort(key=lambda call: self._distance(call.index))
-        groups = _grouped(unusual, lambda call: (call.method, _oddity(call)))
+        groups = grouped(unusual, lambda call: (call.method, _oddity(call)))
         groups.sort(key=len)
         for call in _interleaved(groups):
             lines = self._call(call)
@@ -302,7 +303,7 @@ class _Story:
         keyed_methods = {call.method for call in self._calls if call.first_argument in self._clues.ids}
         calls = [call for call in calls if call.method not in keyed_methods or call.first_argument in self._clues.ids]
         calls.sort(key=lambda call: (not call.starts, self._distance(call.index)))
-        return map(self._call, _interleaved(_grouped(calls, lambda call: call.method)))
+        return map(self._call, _interleaved(grouped(calls, lambda call: call.method)))
 
     def events(self) -> Iterator[Lines]:
         """Yield the membership events. Many nodes report the same event, and only the first report is wanted."""
@@ -348,14 +349,6 @@ def _oddity(call: TracedCall) -> str:
     if call.failure and call.step("returns") is not None:
         return "lost answer"
     return ""
-
-
-def _grouped(items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]:
-    """Group items by a key. The groups and their items keep their order."""
-    groups: dict[Hashable, list[T]] = {}
-    for item in items:
-        groups.setdefault(key(item), []).append(item)
-    return list(groups.values())
 
 
 def _interleaved(queues: Iterable[Iterable[T]]) -> Iterator[T]:

@@ -129,7 +129,7 @@ def draw_timeline(timeline: Timeline, *, nodes: Sequence[str] = (), title: str =
     # Choose the messages to draw, which are those from or to a node with a row. Group the faults by their time.
     drawn = [flight for flight in flights if {flight.message.source, flight.message.destination} & picture.rows.keys()]
     arrows, strides = _bundled(drawn, picture.scale)
-    faults = _grouped((note for note in timeline.notes if note.kind == "fault"), lambda note: note.at)
+    faults = grouped((note for note in timeline.notes if note.kind == "fault"), lambda note: note.at)
 
     # The subtitle says what was left out.
     about = f"{len(chosen)} nodes" if chosen == all_nodes else f"the busiest {len(chosen)} of {len(all_nodes)} nodes"
@@ -172,7 +172,7 @@ def _lay_out(timeline: Timeline, nodes: Sequence[str], *, has_calls: bool) -> _P
     return _Picture(timeline, rows, height, Scale(start, end, _LEFT, _WIDTH - 20), _TOP + height * len(nodes))
 
 
-def _grouped(items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]:
+def grouped(items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]:
     """Group items with the same key, in order."""
     groups: dict[Hashable, list[T]] = {}
     for item in items:
@@ -217,7 +217,7 @@ def _bundled(flights: Iterable[Flight], scale: Scale) -> tuple[list[list[Flight]
         columns = [None if at is None else scale(at) // _COLUMN for at in (flight.sent, flight.ended)]
         return (*columns, flight.message.source, flight.message.destination, flight.fate)
 
-    bundles = _grouped(flights, arrow_of)
+    bundles = grouped(flights, arrow_of)
     lost = [bundle for bundle in bundles if bundle[0].is_lost]
     arriving = [bundle for bundle in bundles if not bundle[0].is_lost]
     arriving_stride = 1 + len(arriving) // _MAX_ARROWS
@@ -396,7 +396,7 @@ def _draw_mark(name: str, place: _Point, title: str = "") -> str:
 def _draw_events(picture: _Picture) -> Iterator[str]:
     """Yield the marks of membership events. Equal marks at the same position are drawn once."""
     events = (note for note in picture.timeline.notes if note.kind == "event" and note.node in picture.rows)
-    for notes in _grouped(events, lambda note: (note.node, _mark_of(note), picture.scale(note.at) // _COLUMN)):
+    for notes in grouped(events, lambda note: (note.node, _mark_of(note), picture.scale(note.at) // _COLUMN)):
         place = picture.scale(notes[0].at), picture.rows[notes[0].node]
         yield _draw_mark(_mark_of(notes[0]), place, _title(notes))
 
@@ -408,7 +408,7 @@ def _draw_faults(faults: Sequence[Sequence[TraceEntry]], picture: _Picture) -> I
     """
     numbered = [(number, note) for number, notes in enumerate(faults, 1) for note in notes]
     free_from = 0.0  # A number further left than this would overlap the previous number.
-    for column in _grouped(numbered, lambda pair: picture.scale(pair[1].at) // _COLUMN):
+    for column in grouped(numbered, lambda pair: picture.scale(pair[1].at) // _COLUMN):
         number, first = column[0]
         notes = [note for _, note in column]
         x = picture.scale(first.at)
@@ -417,7 +417,7 @@ def _draw_faults(faults: Sequence[Sequence[TraceEntry]], picture: _Picture) -> I
         if x >= free_from:
             yield text(x, _TOP - 12, str(number), anchor="middle", title=title)
             free_from = x + 8 + 7 * len(str(number))
-        for of_node in _grouped((note for note in notes if note.node in picture.rows), lambda note: note.node):
+        for of_node in grouped((note for note in notes if note.node in picture.rows), lambda note: note.node):
             triangle = f"M{x - 4:.1f} {picture.rows[of_node[0].node] - 9:.1f}h8l-4 8z"
             yield element("path", d=triangle, fill=INK, title=_title(of_node))
 

@@ -44,16 +44,11 @@ def test_the_users_secret_does_not_depend_on_the_encoding_of_its_file(tmp_path: 
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
-def test_a_secret_in_utf_16_without_a_mark_keeps_its_keys_and_is_reported(
-    tmp_path: Path, encoding: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_secret_in_utf_16_without_a_mark_keeps_its_keys(tmp_path: Path, encoding: str) -> None:
     path, content = tmp_path / "secret", f"{SECRET}\r\n".encode(encoding)
     path.touch(mode=0o600)
     path.write_bytes(content)
     assert read_or_create_secret(path) == content.strip()
-    assert caplog.messages == [
-        f"the secret in {path} is in UTF-16, which makes it another secret than the same text in UTF-8"
-    ]
 
 
 def test_random_bytes_that_resemble_a_mark_are_kept(tmp_path: Path) -> None:
