@@ -235,8 +235,7 @@ def selected_candidates(options: argparse.Namespace) -> Iterator[Candidate]:
             progress(f"skipped: {name}, because grpcio-tools is not installed")
             continue
         yield candidate
-        # Releases up to 0.9.0 do not support protobuf messages.
-        if options.against and candidate.messages == "dataclasses":
+        if options.against:
             yield attrs.evolve(candidate, checkout=options.against)
 
 

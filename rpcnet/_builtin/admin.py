@@ -254,7 +254,7 @@ class AdminService(Admin):
         async def ask_some() -> None:
             """Ask one node after another. Several such tasks share the list."""
             while waiting:
-                with suppress(RpcNetError):  # For example, an older node lacks the method.
+                with suppress(RpcNetError):
                     node_id = waiting.pop()
                     digests[node_id] = await own_node.stub(Reflection, node=node_id).code_digests()
 

@@ -239,7 +239,7 @@ class ClusterFollower(ClientPorts):
             demand = self.demand.total(trio.current_time())
             # An empty report is only sent to withdraw the previous report.
             if self._node is not None and (demand or previous_demand):
-                with trio.move_on_after(2 * REPORT_INTERVAL), suppress(RpcNetError):  # An older node lacks the method.
+                with trio.move_on_after(2 * REPORT_INTERVAL), suppress(RpcNetError):
                     await self._node.report_demand(demand)
             self._is_reporting = bool(demand) or self.demand.has_waiting_calls
 

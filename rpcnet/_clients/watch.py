@@ -552,7 +552,7 @@ class Watch:
                     self._tell(ejection)
 
     def _tell(self, ejection: Ejection) -> None:
-        """Tell a node why it is avoided, without waiting for its response. Earlier versions lack the method."""
+        """Tell a node why it is avoided, without waiting for its response."""
         session = self._endpoint.session(ejection.node.address, ejection.node.name)
         if session is not None and (entry := session.methods.get(("rpcnet.Cluster", "report_avoided"))) is not None:
             body = cbor2.dumps([ejection.method, ejection.reason.value])

@@ -196,7 +196,7 @@ class CallBook:
             self.run_times[service] = (min(weight + runs, _RECENT_RUNS), new_mean)
 
     def take_statistics(self, node_id: str, statistics: Mapping[str, Any]) -> None:
-        """Store the calls, slots and worker processes from a node's statistics. An older node may lack any of them."""
+        """Store the calls, slots and worker processes from a node's statistics."""
         client = statistics.get("client", {})
         # Calls wait in two places: in the node's server (`statistics`), and in its client, for a worker to become free.
         # The client reports some of its waiting calls to a worker, which counts them too. Subtract these calls, so that
@@ -278,7 +278,7 @@ def _difference(last: MethodReport | None, counted: MethodReport) -> tuple[list[
     least = sum(map(mul, durations, (0.0, *DURATIONS)))
     # The last bucket has no end, so `DURATIONS` is one item shorter than `durations`, and `map` leaves that bucket out.
     most = sum(map(mul, durations, DURATIONS))
-    seconds = counted.seconds - last.seconds  # An older node always reports 0, which is outside the range.
+    seconds = counted.seconds - last.seconds
     position = (seconds - least) / (most - least) if least < seconds <= most else 0.5
     return durations, position, _faults(counted) - _faults(last)
 
@@ -287,8 +287,7 @@ def _durations(counted: MethodReport) -> list[int]:
     """Return the number of calls in each bucket of this file's histogram, which reaches up to hours.
 
     A report has these numbers in two lists. ``counted.durations`` has the buckets up to 30 seconds, followed by one
-    total of all longer calls. ``counted.longer`` divides that total into buckets, and so replaces it here. An older
-    node does not send ``longer``, and all its long calls then count as taking 30 to 60 seconds.
+    total of all longer calls. ``counted.longer`` divides that total into buckets, and so replaces it here.
     """
     known = [*counted.durations[:-1], *counted.longer] if counted.longer else counted.durations
     return known + [0] * (len(DURATIONS) + 1 - len(known))

@@ -145,8 +145,7 @@ def _encode_frame(frame: Any) -> PandasFrame:
     sent: PandasFrame = {"pandas": (*head, labels, _each_column(pack_column, columns, frame.columns))}
     _check_free_values(columns)
     if numbers is not None:
-        # The numbers borrow a field of the JSON form, because a new field would change the contract. A receiver with
-        # rpcnet 0.5.0 ignores this field in the exact form.
+        # The numbers borrow a field of the JSON form, because a new field would change the contract.
         sent["columns"] = numbers
     return sent
 

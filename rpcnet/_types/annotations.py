@@ -361,7 +361,7 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
             return {name: _with_known_members(field) for name, field in fields.items()}
         fields = {name: _pydantic_field(described, field) for name, field in fields.items()}
         # A field that may hold other types than it declares is better left to pydantic. That is only done if the class
-        # has a delegated field anyway. In any other class, released versions do not delegate such a field.
+        # has a delegated field anyway. In any other class, 0.12.0 does not delegate such a field.
         if any(field.delegate for field in fields.values()):
             doubtful = (field for field in fields.values() if _may_hold_other_types(described, field))
             fields |= {field.name: delegated(described.type, field) for field in doubtful}
@@ -596,8 +596,8 @@ def class_fields(cls: type) -> Mapping[str, Field]:
 def _is_sent_anyway(cls: type, field: Field) -> bool:
     """Return whether a field is sent although the constructor does not take it.
 
-    Such a field is sent if it counts in comparisons and has a precise annotation, with two exceptions. Released
-    versions must be able to skip the field, which they cannot do for a dict whose keys are not ``str`` or ``bytes``.
+    Such a field is sent if it counts in comparisons and has a precise annotation, with two exceptions. A reader without
+    the field must be able to skip it, which it cannot do for a dict whose keys are not ``str`` or ``bytes``.
     And the field must not contain its own class, because an object that refers back to its owner would never end.
     """
     if not field.is_compared or field.annotation is None:

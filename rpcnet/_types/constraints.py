@@ -86,7 +86,7 @@ class _Skip(enum.Enum):
     2. ``BESIDE_ANY`` leaves out the constraints in a union with ``Any``, as in ``PositiveInt | Any``. Nothing is lost,
        because ``Any`` accepts every value.
     3. ``WITH_MODE`` instead leaves out the constraints on the members of a union with ``Field(union_mode=...)``, and
-       logs a warning. Released versions accept an alias whose constraints are all in such a union, so that alias must
+       logs a warning. 0.12.0 accepts an alias whose constraints are all in such a union, so that alias must
        not become an error.
 
     The third attempt drops its constraints by provoking an error of pydantic on purpose:

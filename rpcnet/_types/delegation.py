@@ -156,15 +156,15 @@ def serializes_field(cls: Any, name: str) -> bool:
 def serializes_types(cls: Any, name: str, kinds: list[type], hints: list[Any]) -> bool:
     """Return whether a pydantic class may have its own way to write some types that occur in a field.
 
-    A field that rpcnet could convert itself is delegated anyway if the class has its own serializer for a type that
-    rpcnet 0.4.0 could not send, because that version delegates the field. This function looks for such a serializer.
+    A field that rpcnet could convert itself is delegated anyway if the class has its own serializer for a type of
+    another library, because the manual promises that. This function looks for such a serializer.
     Unlike :func:`serializes_field`, it also searches deep inside the annotation, and it only counts ``json_encoders``
     for the given types.
 
     Args:
         cls: the class.
         name: the name of the field.
-        kinds: the types in the field that 0.4.0 could not send.
+        kinds: the types in the field that are of other libraries.
         hints: the annotations of the fields of the plain classes inside the field, which may have serializers too.
     """
     hints = [cls.__pydantic_fields__[name].rebuild_annotation(), *hints]

@@ -47,7 +47,7 @@ def _listed(lines: Iterable[tuple[str, object]]) -> Table:
 
 
 def _about(report: rpcnet.NodeReport) -> Iterator[tuple[str, object]]:
-    """Yield the names and values of the first table. Nodes of older releases do not report all of them."""
+    """Yield the names and values of the first table."""
     cluster = report.cluster
     yield "name", report.name
     yield "id", report.id

@@ -59,7 +59,7 @@ def members(
             """Return the digests of each member's code, by id. They are cached, because the node calls every member."""
             nonlocal code, asked_at
             if trio.current_time() >= asked_at + _CODE_INTERVAL:
-                with contextlib.suppress(rpcnet.StatusError):  # A node of an older release does not have this method.
+                with contextlib.suppress(rpcnet.StatusError):
                     code = await admin.code_digests(where)
                 asked_at = trio.current_time()
             return code

@@ -1,4 +1,4 @@
-"""A periodic method while the link of the oldest node flaps, beside nodes of release 0.11.0."""
+"""A periodic method while the link of the oldest node flaps, beside nodes of the last release."""
 
 from __future__ import annotations
 
@@ -13,9 +13,8 @@ import pytest
 from _lab import LabError, hosts
 
 import rpcnet
-from test_released_api import unpack_release
+from test_released_api import RELEASES, unpack_release
 
-RELEASE = "13d01bf9"
 PROGRAM = """
 import sys, time, rpcnet, trio
 
@@ -51,7 +50,7 @@ def start(stack, host, name, source, *arguments):
 def test_released_nodes_run_the_method_alone_while_a_current_node_rests(tmp_path):
     released, ledger = tmp_path / "released", tmp_path / "ledger"
     released.mkdir()
-    unpack_release(RELEASE, released)
+    unpack_release(RELEASES[-1], released)
     with ExitStack() as stack:
         try:
             first, *others = stack.enter_context(hosts(3))

@@ -17,8 +17,6 @@ Each message is one byte string in a membership datagram's section for user data
                     has the same strategy 1, is a witness 1, is presuming 1, owner 16, age of its answer 8,
                     up to MAX_NAMED named witnesses
                     each named witness: id 16, boot id 8, seconds since it was lost 4, is dead 1
-
-Nodes up to version 0.7 accept neither message, and are not asked.
 """
 
 from __future__ import annotations

@@ -38,8 +38,6 @@ question or a tally, and covers the ids and the boot ids of its voters. The *has
     ASK_STANDING  0x08 | sender 16, the asker's time 8, digests of generations 8 each
     STANDING      0x09 | sender 16, the asker's time 8, seconds since the sender was sure 8, hash or zeros 8, [tally]
     tally              | is collecting 1, unit 8, count 1, (digest 8, age 1) for each generation, age 1 for each voter
-
-Nodes up to version 0.6 accept neither digests nor tallies.
 """
 
 from __future__ import annotations

@@ -13,8 +13,6 @@ The rules of this file:
   swapping two of them is noticed. Defaults are included too.
 * For hashing, anything that has no order on the wire is sorted. Classes are numbered in order of appearance, so a class
   may contain itself. A protobuf message counts by its full name alone.
-* Earlier releases hash neither the names of enum members nor defaults, so their hashes may differ for the same
-  contract. That only costs a comparison of the descriptions.
 * A caller without the service's class, such as a gateway, gets a contract from :func:`described_service`. That contract
   uses the server's description unchanged, so it matches that server without further checks. Its values are not
   converted: every annotation is ``Any``, and the caller knows from the description what the values mean.

@@ -34,7 +34,7 @@ class Scalar:
     cddl_rule: str = ""
     """The definition of the name ``cddl``; empty if CDDL predefines that name."""
     is_format: bool = False
-    """Whether a description has the type as ``str`` with a ``format``, because earlier releases do not know it."""
+    """Whether a description has the type as ``str`` with a ``format``, as 0.12.0 expects."""
 
 
 def _text(description: str, example: str) -> dict[str, Any]:

@@ -11,7 +11,7 @@ The rules of this file:
   two classes have the same name, the later one gets a number, consistently in all methods of a service.
 * The description of each method is self-contained, with its own definitions, even inside the description of a service.
 * Where an alias contains itself, the repetition is described as ``any``. The codec still checks its values.
-* Earlier releases of rpcnet must be able to read a description, and they reject unknown types but ignore unknown keys.
+* A peer of 0.12.0 must be able to read a description, and it rejects unknown types but ignores unknown keys.
   So a newer type is described as ``str`` with a ``format``, and a protobuf message as ``bytes`` with a ``message``.
 * The same classes are used to write and to read descriptions. A description may come from a peer, so an invalid one is
   rejected with the place of the error.

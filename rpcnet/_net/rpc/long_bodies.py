@@ -23,8 +23,7 @@ from rpcnet.errors import ProtocolError
 
 _PIECE_BYTES = 256 << 10
 _SHORT_BYTES = 4 << 20
-"""The first bytes of each incomplete answer, up to this size, do not count towards the limit. Older servers send
-answers up to this size concurrently."""
+"""The first bytes of each incomplete answer, up to this size, do not count towards the limit."""
 _MAX_INCOMPLETE = 4
 """The incomplete answers of one server may take this many times ``max_request_bytes``."""
 

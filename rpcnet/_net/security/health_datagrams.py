@@ -29,7 +29,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 QUESTION_TYPE = 0x1C
-"""The first byte of a question; older nodes ignore it."""
+"""The first byte of a question."""
 _ANSWER_TYPE = 0x1D
 _QUESTION = bytes([QUESTION_TYPE])
 _ANSWER = bytes([_ANSWER_TYPE])
