@@ -26,7 +26,6 @@ MODULES = [
     if file.name != "__main__.py"  # which is for running
     and (file.name != "native_endpoint.py" or find_spec("rpcnet._net.quic._native"))  # which is optional
     and (file.name != "torch.py" or find_spec("torch"))  # as are these
-    and (file.parent.name != "arrow" or find_spec("pyarrow"))
     and (file.parent.name != "_dataframes" or all(map(find_spec, ("pandas", "polars", "pyarrow", "scipy"))))
 ]
 

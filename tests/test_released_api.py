@@ -24,11 +24,10 @@ RELEASES = (
 )  # fmt: skip
 """The released commits, oldest first. The tests of mixed clusters run the last one."""
 
-
 DELIBERATE = {
     "c9d0afcd": {  # These only served programs and pickles of earlier releases.
         f"- `{name}`: *Public object was removed*"
-        for name in ("ClusterClient.__getattr__", "ClusterClient.__setstate__", "Connection.__setstate__")
+        for name in ("ClusterClient.__getattr__", "ClusterClient.__setstate__", "Connection.__setstate__", "arrow")
     },
 }
 """Accepted incompatible changes since a release, each with the reason."""

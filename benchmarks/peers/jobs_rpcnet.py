@@ -7,7 +7,6 @@ import numpy as np
 from harness.real_jobs import ALL_BATCHES, fit
 
 import rpcnet
-import rpcnet.ext.arrow
 
 function = ALL_BATCHES[os.environ["BATCH"]].function
 Item, *_, Result = get_type_hints(function).values()

@@ -17,8 +17,8 @@ The rules of this file:
 * Only the node ends a worker process. SIGTERM, SIGINT and SIGHUP do not, because systemd sends them to every
   process of a service, and the node needs its worker processes to finish the running calls during its shutdown.
 * If an error occurs before the worker process is ready, it is sent to the node, which decides what follows.
-* The node may run the previous release, because rpcnet may have been upgraded on disk while the node was
-  running. So the settings of the previous release must still be understood.
+* The node may run the previous release, because rpcnet may have been upgraded on disk while the node was running.
+  So the settings of that release must still be understood.
 """
 
 from __future__ import annotations

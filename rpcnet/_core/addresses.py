@@ -19,6 +19,10 @@ Address = tuple[str, int]
 _CACHED = 256
 _MAX_HOST = 253
 _NOT_IN_HOSTS = re.compile(r"[\s\[\]/@]")
+HTTP_NAME = r"[a-z0-9_.-]+"
+"""The pattern of a host name or an IPv4 address in HTTP, in lower case."""
+HTTP_HOST = rf"(?:({HTTP_NAME})|\[([0-9a-f:.]+)\])(?::[0-9]+)?"
+"""The pattern of the header ``Host``, in lower case. Its groups are a name or an IPv4 address, and an IPv6 address."""
 
 
 def parse_address(address: str) -> Address:
@@ -104,6 +108,23 @@ def is_wildcard(host: str) -> bool:
     """Return whether a host means every address of this machine, such as ``0.0.0.0``."""
     ip = _parse_ip(host)
     return ip is not None and ip.is_unspecified
+
+
+@lru_cache(maxsize=_CACHED)
+def is_link_local(host: str) -> bool:
+    """Return whether a host is a link-local IPv6 address."""
+    ip = _parse_ip(host)
+    return ip is not None and ip.version == 6 and ip.is_link_local
+
+
+def is_own_host(header: str, listed_names: tuple[str, ...] = ()) -> bool:
+    """Return whether the value of an HTTP ``Host`` header is ``localhost``, a listed name or an IP address.
+
+    A web page can point any other name at this machine, which is known as DNS rebinding.
+    """
+    match = re.fullmatch(HTTP_HOST, header.lower())
+    name = "" if match is None else match[1] or match[2]
+    return name == "localhost" or name in listed_names or is_literal(name)
 
 
 def _parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:

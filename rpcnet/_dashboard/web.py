@@ -35,7 +35,7 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from rpcnet._builtin.event_forms import plain
-from rpcnet._core.addresses import is_literal
+from rpcnet._core.addresses import is_own_host
 from rpcnet._net.environment import current_environment
 from rpcnet.errors import ConfigError, RpcNetError
 from rpcnet.selectors import Selector
@@ -184,17 +184,10 @@ class _Guard:
         if scope["method"] not in ("GET", "HEAD"):
             return PlainTextResponse("the dashboard is read only", 405, {"allow": "GET, HEAD"})
         if self._token is None:
-            if not _is_address(headers.get("host", "")):
+            if not is_own_host(headers.get("host", "")):
                 return PlainTextResponse("ask by address, or as localhost", 421)
         elif scope["path"].startswith("/api/"):  # The static files contain no data, and need no token.
             authorization = headers.get("authorization", "").encode("latin-1")
             if not hmac.compare_digest(authorization, self._token):
                 return PlainTextResponse("the token is missing or wrong", 401, {"www-authenticate": "Bearer"})
         return None
-
-
-def _is_address(host: str) -> bool:
-    """Return whether the header ``Host`` has an IP address or ``localhost``, with or without a port."""
-    before_colon, _, after_colon = host.rpartition(":")
-    name = before_colon if after_colon.isdigit() else host
-    return name == "localhost" or is_literal(name.removeprefix("[").removesuffix("]"))

@@ -18,6 +18,7 @@ from rpcnet._core.addresses import (
     Address,
     check_setting,
     format_address,
+    is_link_local,
     is_literal,
     is_loopback,
     is_relay,
@@ -63,11 +64,6 @@ def to_socket(address: Address) -> tuple[Any, ...]:
         return address
     interface_number = int(scope) if scope.isdecimal() else socket.if_nametoindex(scope)
     return ip, port, 0, interface_number
-
-
-def is_link_local(ip: str) -> bool:
-    """Return whether an IPv6 address is link-local."""
-    return ip[:4].lower() in ("fe80", "fe90", "fea0", "feb0")
 
 
 def has_interface(name: str) -> bool:

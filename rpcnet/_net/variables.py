@@ -80,6 +80,8 @@ def secret_from_environment() -> str:
 def mistake_in_variable() -> str:
     """Return a sentence about stray characters in the secret from the environment; empty if it has none."""
     secret = os.environ.get(SECRET_VARIABLE, "")
+    if secret.startswith("\ufeff"):
+        return f"{SECRET_VARIABLE} begins with a byte-order mark, which counts as part of the secret"
     if secret == unquoted(secret):
         return ""
     what = "quotes" if secret.strip() != unquoted(secret) else "spaces or a line end"

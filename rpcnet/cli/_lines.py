@@ -180,7 +180,8 @@ class InputLines:
 
     def __init__(self) -> None:
         self._decoder: io.IncrementalNewlineDecoder | None = None
-        self._unfinished = io.StringIO()
+        self._unfinished: list[str] = []
+        """The pieces of the current line."""
         self._lines: Iterator[str] = iter(())
         """The remaining lines of the latest block."""
         self._has_ended = False
@@ -192,7 +193,7 @@ class InputLines:
         """Return the next line. A checkpoint if it has to wait.
 
         Raises:
-            ValueError: the line is not valid text.
+            UnicodeDecodeError: this line or one of the next lines is not valid text.
         """
         while (line := next(self._lines, None)) is None:
             if self._has_ended:
@@ -200,7 +201,7 @@ class InputLines:
             block = await trio.to_thread.run_sync(_read, abandon_on_cancel=True)
             self._has_ended = not block
             self._lines = iter(self._lines_of(block))
-        return line
+        return line.removeprefix("\ufeff")  # After `cat a b`, the byte-order mark of the second file begins a line.
 
     def _lines_of(self, block: bytes) -> list[str]:
         """Return the lines that a block completes. An empty block is the end, and completes the last line."""
@@ -208,12 +209,12 @@ class InputLines:
             decoder = codecs.getincrementaldecoder(json.detect_encoding(block))()
             self._decoder = io.IncrementalNewlineDecoder(decoder, translate=True)
         text = self._decoder.decode(block, final=not block)
-        self._unfinished.write(text if block else f"{text}\n")
+        self._unfinished.append(text)
         if block and "\n" not in text:
             return []
-        *lines, rest = self._unfinished.getvalue().split("\n")
-        self._unfinished = io.StringIO()
-        self._unfinished.write(rest)
+        lines = "".join(self._unfinished).split("\n")
+        if block:
+            self._unfinished = [lines.pop()]
         return lines
 
 

@@ -252,6 +252,8 @@ class DescribedMethod:
                 if line.strip():
                     yield self.values.from_json(read_json(line), kind)
                 line_number += 1
+        except UnicodeDecodeError as problem:  # Whole blocks are decoded, so the line is unknown.
+            raise InvalidInput(f"{self.method.full_name}: standard input: {problem}") from None
         except (ValueError, InvalidInput) as problem:
             raise InvalidInput(f"{self.method.full_name}: line {line_number} of standard input: {problem}") from None
 

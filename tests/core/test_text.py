@@ -27,6 +27,11 @@ def test_lines_may_end_with_a_carriage_return() -> None:
     assert decode_text(b"") == ""
 
 
+def test_a_file_in_a_code_page_is_refused() -> None:
+    with pytest.raises(ValueError, match="'utf-8' codec can't decode byte 0xfc"):
+        decode_text(TEXT.encode("latin-1"))
+
+
 def test_a_comment_in_another_code_page_is_ignored() -> None:
     assert decode_text("# Zürich\na".encode("latin-1"), errors="replace") == "# Z\ufffdrich\na"
 

@@ -361,7 +361,6 @@ except rpcnet.ConfigError as error:
 del sys.modules["pyarrow"]
 import pyarrow as pa
 assert echo(pa.Table, pa.table({"a": [1]})) == pa.table({"a": [1]})
-import rpcnet.ext.arrow
 
 Holder = dataclasses.make_dataclass("Holder", [("series", pl.Series)])
 rpcnet.register_type(Holder, sent_as=int, encode=id, decode=Holder)

@@ -9,7 +9,6 @@ import pytest
 from _samples import pa, pd, pl
 
 import rpcnet
-import rpcnet.ext.arrow
 from rpcnet._dataframes.memory import stacked
 from rpcnet._net.rpc import sealed_parts
 from rpcnet._types.arrays import TypedArray, _from_memory

@@ -16,7 +16,6 @@ from _samples import arrived, assert_same, codec_of, encoded, memory_limit, obje
 from dateutil import tz
 
 import rpcnet
-import rpcnet.ext.arrow
 from rpcnet._core.codec.private_copies import copy_of_arguments
 from rpcnet._core.codec.typed_arrays import LongBody
 from rpcnet._dataframes import pandas_blocks, pandas_columns, polars_frames

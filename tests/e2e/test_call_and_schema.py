@@ -82,6 +82,7 @@ def test_streamed_requests_are_read_from_standard_input(printer: Server, run: Ru
     assert run(*total, stdin=b"1\n2\n\n 3").value == 11
     assert run(*total, "times=2", stdin=b"\xef\xbb\xbf1\r\n2").value == 11
     assert run(*total, stdin="1\r\n2\r\n".encode("utf-16")).value == 8
+    assert run(*total, stdin="1\r\n".encode("utf-8-sig") + "2".encode("utf-8-sig")).value == 8
     assert run(*total).value == 5
     assert run(*total, stdin="\n".join(map(str, range(5_000))).encode()).value == 5 + sum(range(5_000))
 
@@ -134,7 +135,8 @@ def test_results_are_printed_immediately_and_a_signal_stops_the_wait_for_more(pr
     [
         (b"1\n\nx\n", "Printing.total: line 3 of standard input: not valid JSON: "),
         (b'1\n"2"\n', 'Printing.total: line 2 of standard input: expected int, got "2"'),
-        (b"\xff\n", "Printing.total: line 1 of standard input: 'utf-8' codec"),
+        (b"1\n\xff\n", "Printing.total: standard input: 'utf-8' codec can't decode byte 0xff"),
+        ("1\n2".encode("utf-16")[:-1], "Printing.total: standard input: 'utf-16"),
     ],
 )
 def test_an_invalid_request_ends_the_call_and_reports_its_line(

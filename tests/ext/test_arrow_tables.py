@@ -16,7 +16,8 @@ pa = pytest.importorskip("pyarrow", reason="pyarrow is not installed; it is in t
 
 from rpcnet._dataframes import arrow_headers  # noqa: E402
 from rpcnet._dataframes.arrow_tables import decode_table, encode_table  # noqa: E402
-from rpcnet.ext.arrow import Table  # noqa: E402
+
+Table = pa.Table
 
 
 @rpcnet.service

@@ -85,12 +85,13 @@ def test_the_library_reports_a_secret_under_a_misspelt_name(
     assert caplog.messages == ["the environment variable 'RPCNET_SECERT' has no effect; did you mean RPCNET_SECRET?"]
 
 
-@pytest.mark.parametrize("secret", [f"\ufeff{SECRET}", f"{SECRET}\r"])
-def test_what_saving_adds_to_a_secret_counts(secret: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("secret", "mistake"), [(f"\ufeff{SECRET}", "byte-order mark"), (f"{SECRET}\r", "line end")])
+def test_what_saving_adds_to_a_secret_counts_and_is_reported(secret, mistake, monkeypatch, caplog) -> None:
     monkeypatch.setenv("RPCNET_SECRET", secret)
     keys = rpcnet.Security.default().gossip_keys
     assert keys == rpcnet.Security.shared_secret(secret.encode()).gossip_keys
     assert keys != rpcnet.Security.shared_secret(SECRET).gossip_keys
+    assert mistake in caplog.text
 
 
 def test_a_secret_that_a_shell_has_read_from_utf_16_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

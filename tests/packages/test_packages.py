@@ -41,7 +41,7 @@ EXTRAS = {
     "dns": "import rpcnet\nrpcnet.Node('a', seeds=['dns://members:7946'])",
     "mdns": "from rpcnet.ext.mdns import LocalNetwork\nLocalNetwork('shop')",
     "numpy": "import numpy",
-    "arrow": "from rpcnet.ext.arrow import Table",
+    "arrow": "import rpcnet._dataframes.arrow_tables",
     "pandas": "import rpcnet._dataframes.pandas_frames",
     "polars": "import rpcnet._dataframes.polars_frames",
     "scipy": "import rpcnet._dataframes.sparse_matrices",

@@ -114,7 +114,6 @@ pub struct Attributes {
 pub struct Model {
     pub validate: Object,
     pub is_default: Object,
-    pub lists_unset: bool,
     pub direct: Option<Direct>,
 }
 
@@ -305,7 +304,6 @@ fn storage(plan: &Bound<'_, PyAny>) -> PyResult<Storage> {
         "Model" => Storage::Model(Model {
             validate: get(plan, "validate")?,
             is_default: get(plan, "is_default")?,
-            lists_unset: get(plan, "lists_unset")?,
             direct: get::<Option<Bound<'_, PyAny>>>(plan, "direct")?
                 .as_ref()
                 .map_or(Ok(None), direct)?,

@@ -32,8 +32,6 @@ from weakref import WeakValueDictionary
 
 import trio
 
-import rpcnet
-
 from .contract import Change, Count, Entry, Extend, Outcome, Put, Replica, Request, Result, Version
 from .peers import Peers, Progress, by_node, parcels
 from .reading import Reader, keep_all
@@ -188,13 +186,10 @@ class Writer:
         if is_draining and load is None:
             # After `decide`, the deciding node may have to call `renew` here, and a draining node refuses all calls.
             return await replica.change(changes)
-        try:
-            if load is not None:
-                return await replica.decide(changes, load)
-            with self.request(len(changes)) as request:
-                return await replica.decide(changes, request)
-        except rpcnet.Unimplemented:  # an older node, during a rolling upgrade
-            return await replica.change(changes)
+        if load is not None:
+            return await replica.decide(changes, load)
+        with self.request(len(changes)) as request:
+            return await replica.decide(changes, request)
 
     # --- on the node that decides
 

@@ -403,7 +403,9 @@ def encode_hello(hello: Hello) -> bytes:
         "tb": hello.tracebacks,
         "two_way": hello.two_way,
         # A peer of 0.12.0 falls back on older behaviour without these three fields.
-        **dict.fromkeys(("holds", "unset", "slots"), True),
+        "holds": True,
+        "unset": True,
+        "slots": True,
         "notes": hello.knows_notes,
         "parts": hello.keeps_parts,
         "silence": 0 if hello.max_silence is None else timeout_to_wire(hello.max_silence),

@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from .bodies import Hello
 
-UNKNOWN_DEPTH = 0xFFFF
-"""The depth of a call that may be nested, but whose caller does not say so."""
+MAX_DEPTH = 0xFFFF
+"""The largest depth that a note can state. A deeper call is sent with this depth too."""
 _NOTE = struct.Struct(">BH?")
 _SIZE = _NOTE.size
 _MARK = 0xFF
@@ -40,7 +40,7 @@ class Note(NamedTuple):
 @lru_cache(maxsize=_NOTES_KEPT)
 def encode_note(depth: int, *, stays: bool) -> bytes:
     """Return the bytes of a :class:`Note`."""
-    return _NOTE.pack(_MARK, min(depth, UNKNOWN_DEPTH), stays)
+    return _NOTE.pack(_MARK, min(depth, MAX_DEPTH), stays)
 
 
 def implied_note(caller: Hello) -> Note:

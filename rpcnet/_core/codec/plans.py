@@ -256,7 +256,6 @@ class Model:
     """Takes a value and a field's default, and returns whether the value is that default."""
     direct: Direct | None
     """Replaces ``validate`` on both sides if that only checks the types, which the codec has done already."""
-    lists_unset: bool = True  # Goes with the field of the same name in engine/src/codec/plan.rs.
 
 
 @attrs.frozen

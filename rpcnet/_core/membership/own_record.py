@@ -388,5 +388,5 @@ def _with_new_boot(record: MemberRecord) -> MemberRecord:
     """
     if record.boot_id == MAX_BOOT_ID:
         return record
-    vitals = attrs.evolve(record.vitals, epoch=record.vitals.epoch & FIRST_EPOCH)  # Restart the count in the low bits.
+    vitals = attrs.evolve(record.vitals, epoch=FIRST_EPOCH)
     return attrs.evolve(record, boot_id=record.boot_id + 1, incarnation=0, meta_version=0, vitals=vitals)

@@ -38,8 +38,7 @@ The base class has these members, which this file uses:
 * ``_proven_at``: the time of the latest proof.
 * ``_presumed_at``: the state of the presumption. It counts like the time of a proof, and has three kinds of values:
 
-  1. Infinite while the node needs no proof, because it is alone.
-     ``_needs_proof`` is false only in this state.
+  1. Infinite while the node needs no proof, because it is alone. ``_needs_proof`` is false only in this state.
   2. Then the time at which the node began to need a proof. So the node may write for one more ``_duration``.
   3. ``NEVER`` after the first answer of a node that does not presume. The presumption then no longer counts.
 

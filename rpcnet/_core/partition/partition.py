@@ -736,8 +736,7 @@ class PartitionMachine:
     def _settle(self, now: float, cause: int) -> list[ClusterEvent]:
         """Process a stable point: decide whether there is a partition, and whether this side may continue."""
         voters = self._voters
-        is_renewing = self._has_generations
-        if not is_renewing and self._is_held_back and voters.forgotten and voters.n_not_halted():
+        if not self._has_generations and self._is_held_back and voters.forgotten and voters.n_not_halted():
             # The *forgotten* voters were reaped by membership, but have kept their votes. A member that may continue is
             # present, so dropping them cannot make a minority writable.
             voters.drop_forgotten()
@@ -749,7 +748,8 @@ class PartitionMachine:
         self._waits_for_suspects = finding != self._assess(self._missing(with_suspected=True))
         if self._waits_for_suspects:
             return []
-        if is_renewing and self._status is PartitionStatus.MAJORITY and finding.quorum and not self._is_suspected:
+        is_known_majority = self._status is PartitionStatus.MAJORITY and finding.quorum and not self._is_suspected
+        if self._has_generations and is_known_majority:
             # A known partition of a writable side only lasts while enough of its original nodes are missing, so later
             # failures are left out. Hosts that vanish one by one would otherwise prolong the partition for ever.
             failed = {node_id: failed[node_id] for node_id in self._detected if node_id in failed}
@@ -760,14 +760,14 @@ class PartitionMachine:
         self._is_suspected = False
         # With generations, a stable point does not end the following of a new node. That node waits until the halted
         # members no longer count, or until it adopts the voters of a writable node (``hear``).
-        if not (is_renewing and voters.follower.trust is Trust.NEW):
+        if not (self._has_generations and voters.follower.trust is Trust.NEW):
             # The node stops following if no member is halted by its own count. A new node instead stops if such members
             # are outnumbered by the members that are not halted.
             voters.follower = voters.follower.after_stable_point(voters.halt_counts(), voters.n_not_halted())
         self._is_held_back = self._config.strategy is not None and finding.quorum is not True
         if finding.is_partition:
             return self._detect(self._status_of(quorum=finding.quorum), tuple(sorted(failed)), now, cause)
-        if not (self._follows or is_renewing):
+        if not (self._follows or self._has_generations):
             # Without generations, this is the only moment at which new members get a vote.
             self._voters.reset_votes(now)
             if len(self._voters.boots) > 1 and self._isolated_until is None and not self._is_held_back:

@@ -13,8 +13,8 @@ The rules that make it safe:
 * An answer contains the age of its sender's proof, and the asker adopts that proof if it is newer than its own. On a
   side without a quorum, no node has a proof from after the cut, so no node can pass one on.
 * While a rollout changes the strategy, nodes with different strategies answer each other, but share no proofs.
-* A node needs no proof, and *presumes* a quorum, while it alone is a quorum. Then it has 20 s to get a proof. It never
-  passes on a presumption as a proof.
+* A node needs no proof, and *presumes* a quorum, while it alone is a quorum. When that ends, the node has 20 s to get
+  its first proof. It never passes on a presumption as a proof.
 
 The rules that make it cheap, although every node may need the answers of all others:
 

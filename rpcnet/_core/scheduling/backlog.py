@@ -487,8 +487,8 @@ class Backlog:
     def _serve_directly(self) -> None:
         """Give calls to the workers that make no offers, the least loaded first.
 
-        An unlimited worker takes all calls. Any other worker takes its equal share of the calls that wait
-        or are in flight. When the last call leaves, :meth:`remove` drops all workers, which ends the loop.
+        An unlimited worker takes all calls. Any other worker takes its equal share of the calls that wait or are in
+        flight. When the last call leaves, :meth:`remove` drops all workers, which ends the loop.
         """
         in_flight = self.workers.in_flight
         if not self._direct:

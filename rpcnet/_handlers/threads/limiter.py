@@ -53,7 +53,7 @@ from outcome import Value
 from trio.lowlevel import ParkingLot
 
 from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
-from rpcnet._core.calls.notes import UNKNOWN_DEPTH
+from rpcnet._core.calls.notes import MAX_DEPTH
 from rpcnet._core.calls.queue_policy import GRACE, QueuePolicy
 from rpcnet._handlers.capture import Captured
 from rpcnet._handlers.drain import Drain
@@ -473,9 +473,9 @@ class ThreadLimiter:
     def _possible_callers(self, depth: int) -> int:
         """Return how many handlers may be waiting for a call of this depth: the calling ones with a lower depth.
 
-        If the depth of the call is unknown, any calling handler may be waiting for it.
+        A call with ``MAX_DEPTH`` may really be deeper, so any calling handler may be waiting for it.
         """
-        return sum(use.depth < depth or depth >= UNKNOWN_DEPTH for use in self._calling)
+        return sum(use.depth < depth or depth >= MAX_DEPTH for use in self._calling)
 
     def _stuck_since(self) -> float:
         """Return since when the threads have been stuck; infinity if they are not."""

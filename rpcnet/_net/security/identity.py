@@ -135,9 +135,7 @@ class Security(ABC):
             SecurityError: the secret is too weak.
             ConfigError: the cluster's name contains invalid characters.
         """
-        hidden = Hidden(secret)
-        del secret  # The check may log, and a log handler may record the variables of this frame.
-        return _SharedSecret(check_strength(hidden.reveal(), "the shared secret"), cluster, loopback_only=False)
+        return _SharedSecret(check_strength(secret, "the shared secret"), cluster, loopback_only=False)
 
     @staticmethod
     @hides_variables

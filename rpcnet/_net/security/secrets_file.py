@@ -23,7 +23,6 @@ The rules of this file:
 from __future__ import annotations
 
 import codecs
-import logging
 import math
 import os
 import re
@@ -39,8 +38,6 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from rpcnet._util.text import decode_text, unquoted
 from rpcnet.errors import SecurityError
-
-log = logging.getLogger("rpcnet.security")
 
 MAX_FILE_BYTES = 1 << 20
 """The read limit of files with keys or certificates."""

@@ -25,7 +25,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from rpcnet._core.addresses import is_literal
+from rpcnet._core.addresses import HTTP_HOST, HTTP_NAME, is_own_host
 from rpcnet._util.hidden import hide_authorization
 from rpcnet.errors import ConfigError, Status
 
@@ -39,9 +39,7 @@ The guard sets the event if the request passes. The server can then prefer this 
 """
 
 _TOKEN = re.compile(r"[!-~]{16,}")
-_NAME = r"[a-z0-9_.-]+"
-_HOST = re.compile(rf"(?:({_NAME})|\[([0-9a-f:.]+)\])(?::[0-9]+)?")
-_ORIGIN = re.compile(rf"(?!http://.*:80$|https://.*:443$)[a-z][a-z0-9+.-]*://{_HOST.pattern}")
+_ORIGIN = re.compile(rf"(?!http://.*:80$|https://.*:443$)[a-z][a-z0-9+.-]*://{HTTP_HOST}")
 """An origin as browsers write it, which is without the default port of its scheme."""
 _PROTOCOL_HEADERS = ("authorization", "content-encoding", "connect-protocol-version", "connect-timeout-ms")
 _TRACE_HEADERS = ("traceparent", "tracestate")
@@ -122,7 +120,9 @@ class Guard:
         """The digest of the token; None if the gateway has no token."""
         self._is_open = no_token
         self._origins = listed("origin", origins, _ORIGIN, "write it as browsers do, such as https://app.example.com")
-        self._hosts = listed("host", hosts, re.compile(_NAME), "must be a name without a port, such as api.example.com")
+        self._hosts = listed(
+            "host", hosts, re.compile(HTTP_NAME), "must be a name without a port, such as api.example.com"
+        )
         self._app = self._behind_token(app, ("GET", "POST"), (*_PROTOCOL_HEADERS, *_TRACE_HEADERS, *headers), docs=PAGE)
 
     def _behind_token(self, app: ASGIApp, methods: Sequence[str], headers: Sequence[str], docs: str | None) -> ASGIApp:
@@ -206,7 +206,7 @@ class Guard:
                 return HttpError(Status.PERMISSION_DENIED, "without a token, the gateway only serves its own machine")
             if not self._is_open and is_forwarded:
                 return HttpError(Status.PERMISSION_DENIED, "without a token, the gateway serves no clients of a proxy")
-            if not _is_own_name(host, self._hosts):
+            if not is_own_host(host, self._hosts):
                 return HttpError(Status.PERMISSION_DENIED, "the Host header names a host that is not listed")
         # A page may call the gateway if its origin is listed, or is the gateway itself, as for the documentation.
         for origin in origins:
@@ -252,13 +252,6 @@ def _digest(token: str) -> bytes:
 
 
 @functools.lru_cache(maxsize=16)
-def _is_own_name(host: str, listed_names: tuple[str, ...]) -> bool:
-    """Return whether the value of a ``Host`` header is ``localhost``, a listed name or an IP address."""
-    match = _HOST.fullmatch(host)
-    name = "" if match is None else match[1] or match[2]  # A name or an IPv4 address, or else an IPv6 address.
-    return name == "localhost" or name in listed_names or is_literal(name)
-
-
 @functools.lru_cache(maxsize=256)
 def _is_local(client: str) -> bool:
     """Return whether a client's IP address is a loopback address, including the form ``::ffff:127.0.0.1``."""

@@ -4,7 +4,7 @@ import attrs
 import pytest
 
 from rpcnet._core.calls.bodies import Hello
-from rpcnet._core.calls.notes import UNKNOWN_DEPTH, Note, encode_note, implied_note, split_note
+from rpcnet._core.calls.notes import MAX_DEPTH, Note, encode_note, implied_note, split_note
 
 
 @pytest.mark.parametrize("metadata", [b"", b"\xa1aaab", b"\xff\0"])
@@ -12,7 +12,7 @@ def test_a_note_is_split_from_whatever_follows(metadata):
     assert split_note(metadata, Note(7)) == (Note(7), metadata)
     assert split_note(b"\xff\0\2\1" + metadata, Note()) == (Note(2, stays=True), metadata)
     assert split_note(encode_note(10**6, stays=False) + metadata, Note(stays=True)) == (
-        Note(UNKNOWN_DEPTH, stays=True),
+        Note(MAX_DEPTH, stays=True),
         metadata,
     )
 
@@ -25,7 +25,7 @@ def test_the_calls_of_a_client_of_one_server_stay():
 
 @pytest.mark.parametrize("stays", [False, True])
 def test_a_repeated_note_gets_its_own_metadata_and_what_its_caller_implies(stays):
-    implied = Note(UNKNOWN_DEPTH, stays)
+    implied = Note(MAX_DEPTH, stays)
     for metadata in (b"", b"\xa0"):
         assert split_note(b"\xff\0\2\0" + metadata, implied) == ((2, stays), metadata)
         assert split_note(b"\xff\0\0\1" + metadata, implied) == ((0, True), metadata)

@@ -13,7 +13,7 @@ import rpcnet.ext.sync
 from rpcnet._core.calls.bodies import join_key, join_metadata
 from rpcnet._core.calls.calls import status_error_of
 from rpcnet._core.calls.framing import FrameKind, StreamKind, encode_frame
-from rpcnet._core.calls.notes import UNKNOWN_DEPTH, encode_note
+from rpcnet._core.calls.notes import MAX_DEPTH, encode_note
 from rpcnet._handlers.threads import limiter
 from rpcnet._net.rpc.server_session import ServerSession
 from rpcnet._util.context import call_depth, served_call
@@ -49,7 +49,7 @@ def random_call(rng, call_id, number, can_move):
     kind, body = rng.choice(KINDS), cbor2.dumps([call_id])
     if kind is FrameKind.CALL:
         return encode_frame(kind, call_id, number, 0, body), [call_id, 0, not can_move, {}]
-    depth, stays, metadata = rng.choice([0, 1, 15, 16, UNKNOWN_DEPTH]), rng.random() < 0.5, rng.choice([{}, {"a": "b"}])
+    depth, stays, metadata = rng.choice([0, 1, 15, 16, MAX_DEPTH]), rng.random() < 0.5, rng.choice([{}, {"a": "b"}])
     note, result = encode_note(depth, stays=stays), [call_id, depth, stays or not can_move, metadata]
     head = note + (cbor2.dumps(metadata) if metadata else b"")
     if rng.random() < 0.2:
@@ -118,7 +118,7 @@ def test_a_caller_that_overstates_its_depth_gets_a_bounded_number_of_threads(mon
     async def main(cluster):
         reader, config = Reader(), rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_threads=2))
         [host] = await cluster.start(services=lambda _: [reader], config=config)
-        call_depth.set(UNKNOWN_DEPTH)
+        call_depth.set(MAX_DEPTH)
         async with trio.open_nursery() as nursery:
             for _ in range(12):
                 nursery.start_soon(host.node.stub(Reader).wait)

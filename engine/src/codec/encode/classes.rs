@@ -79,7 +79,7 @@ impl<'a, 'py> Encoder<'a, 'py> {
         } else {
             None
         };
-        self.write_fields(start, if model.lists_unset { &unset } else { &[] })?;
+        self.write_fields(start, &unset)?;
         // This comes last: the values are known to have the planned types now, so that none has code of its own.
         if let Some(sent) = sent {
             let arrived = model.validate.bind(py).call1((sent,))?;
