@@ -1,4 +1,4 @@
-"""The public names and signatures of earlier releases still exist, so that programs written for them keep working."""
+"""The public names and signatures of the last release still exist, so that programs written for it keep working."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parent.parent
 RELEASES = (
     "c9d0afcd",
 )  # fmt: skip
-"""The released commits, oldest first. The tests of mixed clusters run the last one."""
+"""The commit of the last release, which the tests of mixed clusters run too."""
 
 DELIBERATE = {
     "c9d0afcd": {  # These only served programs and pickles of earlier releases.

@@ -1,4 +1,4 @@
-"""The proof of a quorum with real processes: a stopped one, and those of earlier releases."""
+"""The proof of a quorum with real processes: a stopped process, and a process of the last release."""
 
 import contextlib
 import os
