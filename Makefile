@@ -64,7 +64,7 @@ cover-core:
 	$(BIN)/python -m coverage combine --quiet
 	$(BIN)/python -m coverage report --include='rpcnet/_core/*' --fail-under=100
 
-# Some tests run earlier releases from temporary folders, which do not count.
+# Some tests run the last release from temporary folders, which do not count.
 cover-rest:
 	$(BIN)/python -m coverage run --omit='*/rpcnet/_core/*' $(ALL) --ignore=tests/core $(ARGS)
 	$(BIN)/python -m coverage combine --quiet --append
