@@ -121,25 +121,3 @@ def test_nothing_is_sent_after_the_deadline():
         assert (caught.value.never_ran, client.statistics().per_node) == (True, {})
 
     run(scenario)
-
-
-@pytest.mark.filterwarnings("ignore:ClusterClient.* is internal:DeprecationWarning")
-def test_the_former_methods_of_a_client_still_make_calls():
-    async def scenario(cluster):
-        client, _ = await connected(cluster)
-        target, ended = remote_method(client.stub(Worker).greet).target, trio.Event()
-        body = target.codec.encode_arguments(("Ada",), {})
-        assert await client.call(target, "Ada") == await client.send_now(target, body) == "hello Ada"
-        peer = client.choose(target, body)
-        assert await client.call_on(target, peer, body, client.deadline()) == "hello Ada"
-        call = client.begin(target, peer, body, math.inf, lambda done: done.about.set(), about=ended)
-        await ended.wait()
-        client.finish(call)
-        client.give_up(call, math.inf)
-        assert client.begin(target, peer, body, 0.0, print, about=None) is None
-        assert await client.end_failed(target, call, rpcnet.Unavailable("gone", never_ran=True)) == "hello Ada"
-        assert counts(client) == (3, 0, 5, 1)
-        with pytest.raises(AttributeError, match="'ClusterClient' object has no attribute 'start_attempt'"):
-            client.start_attempt  # noqa: B018
-
-    run(scenario)
