@@ -27,7 +27,7 @@ RELEASES = (
 DELIBERATE = {
     "c9d0afcd": {  # These only served programs and pickles of earlier releases.
         f"- `{name}`: *Public object was removed*"
-        for name in ("ClusterClient.__getattr__", "ClusterClient.__setstate__", "Connection.__setstate__", "arrow")
+        for name in ("ClusterClient.__getattr__", "ClusterClient.__setstate__", "Connection.__setstate__", "<module>")
     },
 }
 """Accepted incompatible changes since a release, each with the reason."""

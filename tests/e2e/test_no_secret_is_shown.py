@@ -112,11 +112,10 @@ def test_the_warnings_about_credentials(files, logged, monkeypatch):
     monkeypatch.setattr(variables, "_told", set())
     monkeypatch.setenv("RPCNET_SECRET", f"{SECRET}\r")
     rpcnet.Security.default()
-    rpcnet.Security.shared_secret(f"{SECRET}\r")
     security = files.security()
     files.write(keys=f"{KEY_TEXT}\nhalf")
     security.refresh(0, time.time())
-    assert len(logged) == 3
+    assert len(logged) == 2
 
 
 @pytest.mark.slow

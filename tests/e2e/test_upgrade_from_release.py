@@ -109,6 +109,10 @@ def launch(stack, directory, package, *arguments):
     return popen
 
 
+async def ready(popen):
+    assert json.loads(await trio.to_thread.run_sync(line_of, popen.stdout, abandon_on_cancel=True))["address"]
+
+
 async def test_no_call_fails_while_each_node_is_replaced(tmp_path):
     old, application = tmp_path / "released", tmp_path / "application"
     unpack_release(RELEASES[-1], old)
@@ -126,9 +130,6 @@ async def test_no_call_fails_while_each_node_is_replaced(tmp_path):
     def start_node(name, package):
         options = ["--name", name, "--bind", addresses[name], "--workers=2", "--config=node.toml", "--json", *seeds]
         return launch(stack, application, package, "run", "till:Till", *options)
-
-    async def ready(popen):
-        assert json.loads(await trio.to_thread.run_sync(line_of, popen.stdout, abandon_on_cancel=True))["address"]
 
     async def call_as_member(number):
         assert member.membership.writable
