@@ -117,6 +117,7 @@ def is_link_local(host: str) -> bool:
     return ip is not None and ip.version == 6 and ip.is_link_local
 
 
+@lru_cache(maxsize=_CACHED)
 def is_own_host(header: str, listed_names: tuple[str, ...] = ()) -> bool:
     """Return whether the value of an HTTP ``Host`` header is ``localhost``, a listed name or an IP address.
 

@@ -251,7 +251,6 @@ def _digest(token: str) -> bytes:
     return hashlib.sha256(token.encode()).digest()
 
 
-@functools.lru_cache(maxsize=16)
 @functools.lru_cache(maxsize=256)
 def _is_local(client: str) -> bool:
     """Return whether a client's IP address is a loopback address, including the form ``::ffff:127.0.0.1``."""
