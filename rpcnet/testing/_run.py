@@ -335,9 +335,7 @@ async def _main(
                 with supervision.scope:  # A process that fails the run cancels this scope.
                     error = await _error_of(scenario, cluster, seed, options.limit, watchdog)
                 recorder.ended_at = network.clock()
-                if error is not None and supervision.failure is None:
-                    recorder.raised_at = cluster._raised_at(error)  # noqa: SLF001 - as above
-                await cluster.end()
+                await _end(cluster, supervision, recorder, error)
             except BaseException as interruption:
                 # The run is interrupted, so let all processes unwind, without waiting for them as `end` does. After
                 # GeneratorExit, even that is impossible: the watchdog has ended Trio's loop, so no task runs any more.
@@ -348,6 +346,20 @@ async def _main(
     except ExceptionGroup as group:
         return _main_error(group, error)
     return error
+
+
+async def _end(
+    cluster: SimulatedCluster, supervision: Supervision, recorder: Recorder, error: BaseException | None
+) -> None:
+    """End all processes after the scenario, given the scenario's error."""
+    if error is None or supervision.failure is not None:
+        await cluster.end()
+        return
+    recorder.raised_at = cluster._raised_at(error)  # noqa: SLF001 - not for scenarios
+    await cluster.end()
+    # The end can reveal the failure of a background task, which must not hide the scenario's own error.
+    _add_other_errors(error, [supervision.failure])
+    supervision.failure = None
 
 
 async def _error_of(
@@ -388,7 +400,11 @@ def _main_error(group: ExceptionGroup[Exception], scenario_error: BaseException 
     other_errors = [scenario_error]
     if chosen is not group:
         other_errors += group.exceptions
+    _add_other_errors(chosen, other_errors)
+    return chosen
+
+
+def _add_other_errors(chosen: BaseException, other_errors: list[BaseException | None]) -> None:
     for error in other_errors:
         if error is not None and error is not chosen:
             chosen.add_note("Another error occurred too:\n" + "".join(traceback.format_exception(error)).rstrip())
-    return chosen

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import hypothesis
 import pytest
+import trio
 
 import rpcnet
 from rpcnet._simulator.traces.spans import call_spans, cuts
@@ -113,4 +115,22 @@ def test_a_certificate_error_points_to_the_security_of_the_cluster(opening) -> N
             pass
 
     with pytest.raises(rpcnet.RpcNetError, match=r"security=cluster\.security"):
+        run(scenario)
+
+
+def test_the_error_of_a_background_task_does_not_hide_the_assertion_of_the_scenario() -> None:
+    async def look_up() -> None:
+        raise KeyError("in the background")
+
+    async def program() -> None:
+        task = asyncio.create_task(look_up())
+        await asyncio.sleep(100)
+        await task
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.spawn(program, asyncio=True)
+        await trio.sleep(1)
+        raise AssertionError("out of balance")
+
+    with pytest.raises(AssertionError, match=r"(?s)out of balance.*Another error occurred too.*in the background"):
         run(scenario)
