@@ -10,12 +10,11 @@ The rules of this file:
   runs again, needs no special treatment.
 * The check never passes by accident: a block that forgets its result and a search that gives up both raise an error.
 * An exception in a block means an unknown outcome, which no order can contradict. If that has probably hidden the
-  answers of a store, a check that passes issues a warning. Errors that faults cause are normal, and get no warning.
+  answers of a store, the check has no verdict, and raises an error. Errors that faults cause are normal.
 """
 
 from __future__ import annotations
 
-import warnings
 from collections import Counter
 from collections.abc import Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -35,9 +34,9 @@ from ._observing import no_attempt_ran
 _MAX_SHOWN = 10
 """How many operations each list in an error shows."""
 _MIN_WITHOUT_RESULT = 5
-"""Faults can easily leave a few operations of one name without any result. This many are worth a warning."""
-_ANSWERS = (Status.NOT_FOUND, Status.ALREADY_EXISTS, Status.OUT_OF_RANGE)
-"""The statuses that tell the caller something about the state of a store."""
+"""Faults can easily leave a few operations of one name without any result. This many are no accident."""
+_ANSWERS = (Status.NOT_FOUND, Status.ALREADY_EXISTS, Status.OUT_OF_RANGE, Status.INTERNAL)
+"""The statuses that tell the caller something about the state of a store. A handler's ``KeyError`` is ``INTERNAL``."""
 
 
 class NotLinearizable(AssertionError):
@@ -48,7 +47,7 @@ class NotLinearizable(AssertionError):
 
 
 class CheckInconclusive(RuntimeError):
-    """:meth:`History.check` has reached ``max_steps``, so the history may or may not be linearizable."""
+    """:meth:`History.check` has reached ``max_steps`` or lacks some answers, so it has no verdict."""
 
 
 @attrs.define(eq=False)
@@ -150,9 +149,6 @@ class History:
     def check(self, model: Model, *, initial: Hashable = None, max_steps: int = 1_000_000) -> None:
         """Check that the operations so far are linearizable. Operations that are in progress have unknown outcomes.
 
-        If the check passes, it issues a ``RuntimeWarning`` if an answer such as ``NotFound`` has left a block, or if
-        five or more operations have one name and none of them has a result.
-
         Args:
             model: a plain function ``model(state, name, *arguments)`` that performs one operation, and returns the pair
                 of the next state and the result. States must be hashable. Results are compared with ``==``. If the
@@ -162,8 +158,10 @@ class History:
 
         Raises:
             NotLinearizable: no order of the operations of some key gives their results.
-            CheckInconclusive: the search for some key has reached ``max_steps``, and no other key is at fault.
-            ConfigError: an argument is invalid, or the model has returned something invalid.
+            CheckInconclusive: no key is at fault, but the search for some key has reached ``max_steps``, an answer such
+                as ``NotFound`` has left a block, or none of five or more operations with one name has a result.
+            ConfigError: an argument is invalid, the model has returned something invalid, or the check cannot undo a
+                change of the state, for example in an array.
         """
         __tracebackhide__ = True
         if not callable(model):
@@ -171,7 +169,10 @@ class History:
         check_hashable("check: initial", initial)
         check_whole("check: max_steps", max_steps, 1)
         inconclusive = None
+        search: Search | None = None
         for key, recorded in list(self._by_key.items()):
+            if search is not None:
+                search.check_state_is_restored()  # Each key begins with the same object as its state.
             # Real threads may append operations in another order than that of their starts.
             operations = sorted((item for item in recorded if not item.is_discarded), key=lambda item: item.start)
             with Search([item for item in operations if not item.never_ran], model, initial, max_steps) as search:
@@ -189,8 +190,8 @@ class History:
             raise error
         if inconclusive is not None:
             raise inconclusive
-        for message in _blind_spots(self._operations()):
-            warnings.warn(message, RuntimeWarning, stacklevel=2)
+        if blind_spots := list(_blind_spots(self._operations())):
+            raise CheckInconclusive("\n".join(blind_spots))
 
     def _operations(self) -> list[_Recorded]:
         """Return the operations of all keys that the test has not discarded."""
@@ -221,14 +222,11 @@ def _true_time() -> float | None:
     return None if process is None else process.environment.network.clock()
 
 
-# --- warnings
+# --- answers that the check cannot see
 
 
 def _blind_spots(operations: Sequence[_Recorded]) -> Iterator[str]:
-    """Yield a warning for each name of operations whose answers a check has probably not seen.
-
-    The texts have no counts and no arguments, so that pytest shows a warning only once for all seeds of a search.
-    """
+    """Yield a message for each name of operations whose answers a check has probably not seen."""
     counts = Counter(operation.name for operation in operations)
     names_with_results = {operation.name for operation in operations if not operation.is_pending}
     lost_answers = _lost_answers(operations)
@@ -242,7 +240,8 @@ def _blind_spots(operations: Sequence[_Recorded]) -> Iterator[str]:
         elif name not in names_with_results and n_operations >= _MIN_WITHOUT_RESULT:
             yield (
                 f"no operation {name!r} has a result, so no answer to it was checked. If an exception is its answer, "
-                "catch the exception in the block, and assign operation.result"
+                "catch the exception in the block, and assign operation.result. If faults have hit all of these "
+                "operations, repeat one after the faults"
             )
 
 
@@ -270,7 +269,8 @@ def _inconclusive(key: Hashable, search: Search, max_steps: int) -> CheckInconcl
     return CheckInconclusive(
         f"no verdict on {_subject(key)} after max_steps={max_steps}: it has {len(search.completed)} completed "
         f"operations, and {len(search.pending)} with an unknown outcome. Use more keys or fewer concurrent clients, "
-        "discard() the operations that had no effect, or raise max_steps"
+        "discard() the operations that had no effect, or raise max_steps. If the state has a dict, a set or a list "
+        "whose order does not matter, use a frozenset instead, because each order counts as another state"
     )
 
 

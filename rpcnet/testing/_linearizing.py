@@ -141,6 +141,10 @@ class Search:
     def __exit__(self, *_: object) -> None:
         self._states.reset()
 
+    def check_state_is_restored(self) -> None:
+        """Raise ``ConfigError`` if the ended search could not undo a change of the model's state."""
+        self._states.check_nothing_is_lost()
+
     def run(self) -> bool:
         """Return whether a valid order exists.
 

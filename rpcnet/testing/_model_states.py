@@ -11,7 +11,10 @@ the fake, its ``__dict__`` and the list.
 
 The rules of this file:
 
-* An object that is not a part, such as a lock, an iterator or a database connection, is never read or written.
+* An object that is not a part, such as a lock, a logger or a function, is never read or written.
+* An *opaque* part, such as an array or a database connection, keeps data that no attribute shows. It cannot be written,
+  so a search that must undo a change of it raises an error. Its pickle shows whether it has changed. If it cannot be
+  pickled, it counts as changed by every call of the model.
 * A *constant*, such as a frozen dataclass of strings, cannot change. So it is only read once, and is not saved.
 * A part is only written if its contents differ. So a model that changes nothing is only observed.
 * As long as the model has changed nothing, states are compared with their own ``==``. Afterwards they are compared by
@@ -23,15 +26,19 @@ from __future__ import annotations
 import datetime as dt
 import functools
 import operator
+import pickle
 from collections import OrderedDict, deque
 from collections.abc import Hashable
 from decimal import Decimal
+from enum import Enum
 from itertools import chain
-from types import BuiltinFunctionType, MemberDescriptorType, SimpleNamespace
+from types import BuiltinFunctionType, FunctionType, MemberDescriptorType, ModuleType, SimpleNamespace
 from typing import Any, TypeAlias
 from uuid import UUID
 
 import attrs
+
+from rpcnet.errors import ConfigError
 
 _Contents: TypeAlias = tuple[Any, ...]
 _Parts: TypeAlias = dict[int, tuple[Any, _Contents]]
@@ -41,7 +48,7 @@ _SCALARS = frozenset({type(None), bool, int, float, str, bytes, UUID, Decimal, d
 _IMMUTABLE = _SCALARS | {tuple, frozenset}
 _CONTAINERS = (tuple, frozenset, list, deque, bytearray, set, OrderedDict, dict)
 _VALUE_PACKAGES = frozenset({"enum", "fractions", "ipaddress", "pathlib", "uuid"})
-_FOREIGN_PACKAGES = _VALUE_PACKAGES | {"logging", "threading", "rpcnet", "trio"}
+_FOREIGN_PACKAGES = _VALUE_PACKAGES | {"logging", "threading", "_thread", "rpcnet", "trio"}
 """Objects from these packages are not parts. Values never change, and a logger or a node leads to most objects."""
 _UNSET = object()
 """Stands for a slot without a value."""
@@ -68,6 +75,8 @@ class ModelStates:
         """The contents that the parts had before the model changed them."""
         self._constants: dict[int, object] = {}
         """The constants inside the states so far, by their ``id``."""
+        self._lost: list[object] = []
+        """The opaque parts whose changes could not be undone."""
 
     def save(self, value: object) -> Snapshot:
         """Return a snapshot of the first state, or of a state that the model has just returned."""
@@ -78,12 +87,17 @@ class ModelStates:
         return self._current
 
     def restore(self, snapshot: Snapshot) -> Any:
-        """Give the parts of a state their saved contents, and return the state."""
+        """Give the parts of a state their saved contents, and return the state.
+
+        Raises:
+            ConfigError: the model has changed an opaque part.
+        """
         if self._changes_in_place and snapshot is not self._current:
             # The model may also have changed a part of another state, such as a list that was the argument of a write.
             self.reset()
             self._originals = {key: (part, _read(part)) for key, (part, _) in snapshot.parts.items()}
-            _write_back(snapshot.parts)
+            self._lost += _write_back(snapshot.parts)
+            self.check_nothing_is_lost()
             self._current = snapshot
         return snapshot.value
 
@@ -97,9 +111,18 @@ class ModelStates:
 
     def reset(self) -> None:
         """Undo all changes of the model, so that the next search finds the first state as the user has passed it."""
-        _write_back(self._originals)
+        self._lost += _write_back(self._originals)
         self._originals = {}
         self._current = None
+
+    def check_nothing_is_lost(self) -> None:
+        """Raise ``ConfigError`` if a change of the model could not be undone."""
+        if self._lost:
+            raise ConfigError(
+                f"check: the state of the model contains an object of the class {type(self._lost[0]).__name__}, whose "
+                "changes the check cannot undo before it tries another order or key. Keep that data in tuples, lists, "
+                "dicts or sets"
+            )
 
     def key(self, snapshot: Snapshot) -> Hashable:
         """Return a value that two snapshots only share if their states are interchangeable."""
@@ -120,7 +143,7 @@ class ModelStates:
             parts[id(value)] = (value, contents)
             unvisited += [item for item in contents if type(item) not in _SCALARS and id(item) not in self._constants]
         self._remove_constants(parts, state)
-        return parts
+        return dict(parts.items())  # The first dict keeps the memory of its deleted entries.
 
     def _remove_constants(self, parts: _Parts, state: object) -> None:
         for part, contents in reversed(list(parts.values())):  # This begins with the innermost parts.
@@ -139,12 +162,13 @@ class ModelStates:
 
 
 def _is_immutable(value: object) -> bool:
-    """Return whether a state consists only of scalars, tuples and frozensets. Most do, so this test must be fast."""
+    """Return whether a state consists only of scalars, enums, tuples and frozensets. This test must be fast."""
     level: list[Any] = [value]
-    while not _SCALARS.issuperset(map(type, level)):
-        if not _IMMUTABLE.issuperset(map(type, level)):
+    while kinds := set(map(type, level)) - _SCALARS:
+        kinds = {kind for kind in kinds if not issubclass(kind, Enum)}
+        if not kinds <= _IMMUTABLE:
             return False
-        containers = [item for item in level if type(item) not in _SCALARS]
+        containers = [item for item in level if type(item) in kinds]
         level = list(chain.from_iterable(containers))
     return True
 
@@ -164,6 +188,9 @@ class _Layout:
     """Whether the contents cannot be replaced."""
 
 
+_OPAQUE = _Layout(has_dict=False, slots=(), container=None, is_frozen=False)
+
+
 @functools.lru_cache(maxsize=256)
 def _layout(kind: type) -> _Layout | None:
     """Return the layout of a class; None if its instances are not parts."""
@@ -173,15 +200,25 @@ def _layout(kind: type) -> _Layout | None:
     # A class that is written in C and has its own `__new__` keeps data that no attribute shows.
     native_base = next(base for base in bases if isinstance(vars(base).get("__new__"), BuiltinFunctionType))
     if native_base not in (object, SimpleNamespace, *_CONTAINERS):
-        return None
+        return _OPAQUE if _may_hide_changes(kind) else None
 
     has_dict = kind.__dictoffset__ != 0
     members = chain.from_iterable(vars(base).values() for base in bases if "__slots__" in vars(base))
     slots = tuple(member for member in members if isinstance(member, MemberDescriptorType))
+    if _is_frozen_by_pydantic(kind):  # This slot has a set, which only changes with the fields.
+        slots = tuple(slot for slot in slots if slot.__name__ != "__pydantic_fields_set__")
     container = next((base for base in bases if base in _CONTAINERS), None)
     if not (has_dict or slots or container):
-        return None
+        return _OPAQUE if _may_hide_changes(kind) else None  # For example, an iterator has no `__new__`.
     return _Layout(has_dict, slots, container, _is_frozen(kind))
+
+
+def _may_hide_changes(kind: Any) -> bool:
+    """Return whether the instances of a class without readable contents have data that a model can change."""
+    is_empty = kind.__basicsize__ == object.__basicsize__
+    is_value = kind.__hash__ not in (None, object.__hash__)  # Only immutable objects are hashed by their data.
+    is_code = issubclass(kind, type | FunctionType | ModuleType)
+    return not (is_empty or is_value or is_code)
 
 
 def _is_frozen(kind: Any) -> bool:
@@ -192,7 +229,11 @@ def _is_frozen(kind: Any) -> bool:
     # A plain subclass of a frozen dataclass can get further attributes, so the parameters must not be inherited.
     is_frozen_dataclass = getattr(vars(kind).get("__dataclass_params__"), "frozen", False)
     is_frozen_by_attrs = getattr(kind.__setattr__, "__name__", "") == "_frozen_setattrs"
-    return is_frozen_dataclass or is_frozen_by_attrs
+    return is_frozen_dataclass or is_frozen_by_attrs or _is_frozen_by_pydantic(kind)
+
+
+def _is_frozen_by_pydantic(kind: Any) -> bool:
+    return hasattr(kind, "__pydantic_fields_set__") and bool(kind.model_config.get("frozen"))
 
 
 def _layout_of(value: object) -> Any:
@@ -203,6 +244,8 @@ def _layout_of(value: object) -> Any:
 def _read(part: Any) -> _Contents:
     """Return the contents of a part. The keys and the values of a dict alternate."""
     layout = _layout_of(part)
+    if layout is _OPAQUE:
+        return (_pickled(part),)
     contents = [vars(part)] if layout.has_dict else []
     contents += [_slot_value(part, slot) for slot in layout.slots]
     if layout.container in (dict, OrderedDict):
@@ -210,6 +253,14 @@ def _read(part: Any) -> _Contents:
     elif layout.container is not None:
         contents += layout.container.__iter__(part)
     return tuple(contents)
+
+
+def _pickled(part: object) -> object:
+    """Return the pickle of an opaque part. If there is none, return a new object, which equals nothing."""
+    try:
+        return pickle.dumps(part)
+    except Exception:  # noqa: BLE001 - each class refuses in its own way
+        return object()
 
 
 def _slot_value(part: object, slot: MemberDescriptorType) -> Any:
@@ -221,13 +272,22 @@ def _slot_value(part: object, slot: MemberDescriptorType) -> Any:
 
 def _differs(part: object, contents: _Contents) -> bool:
     present = _read(part)
+    if _layout_of(part) is _OPAQUE:
+        return present != contents
     return len(present) != len(contents) or any(map(operator.is_not, present, contents))
 
 
-def _write_back(parts: _Parts) -> None:
+def _write_back(parts: _Parts) -> list[object]:
+    """Give parts their saved contents. Return the opaque parts that have changed."""
+    lost = []
     for part, contents in parts.values():
-        if _differs(part, contents):
+        if not _differs(part, contents):
+            continue
+        if _layout_of(part) is _OPAQUE:
+            lost.append(part)
+        else:
             _write(part, contents)
+    return lost
 
 
 def _write(part: Any, contents: _Contents) -> None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import array
 import asyncio
 import dataclasses
+import enum
 import functools
+import io
 import itertools
 import logging
 import math
@@ -12,13 +15,17 @@ import sqlite3
 import sys
 import threading
 import time
+import tracemalloc
 from collections import OrderedDict, deque
 from contextlib import ExitStack, closing, suppress
 from fractions import Fraction
+from queue import SimpleQueue
 from random import Random
 from unittest.mock import Mock
 from uuid import UUID
 
+import numpy as np
+import pydantic
 import pytest
 import trio
 
@@ -57,6 +64,9 @@ def is_linearizable(history: History, model=register, initial=None) -> bool:
         history.check(model, initial=initial)
     except NotLinearizable:
         return False
+    except CheckInconclusive as error:
+        if "has a result" not in str(error):  # By chance, a random history may have no result for some name.
+            raise
     return True
 
 
@@ -109,7 +119,6 @@ def random_history(seed: int, model) -> tuple[History, list[dict]]:
 
 
 @pytest.mark.medium
-@pytest.mark.filterwarnings("ignore:no operation .* has a result")  # That happens by chance.
 @pytest.mark.parametrize("model", [register, queue])
 @pytest.mark.parametrize("max_subsets", [0, 32])
 def test_the_verdict_is_that_of_a_brute_force_search(model, max_subsets: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -353,7 +362,6 @@ def in_place(fake, *call):
 
 
 @pytest.mark.medium
-@pytest.mark.filterwarnings("ignore:no operation .* has a result")  # That happens by chance.
 @pytest.mark.parametrize(
     ("pure_model", "make_fake"),
     [
@@ -452,6 +460,77 @@ def test_a_state_with_a_database_and_a_logger_works_for_one_client(caplog: pytes
     assert caplog.messages == ["inserts"] * 3
 
 
+class HiddenCounter:
+    """A counter whose value is in an object that no attribute shows."""
+
+    def __init__(self, make, add) -> None:
+        self.data = make()
+        self.add = add
+        self.lock = threading.Lock()
+
+    def perform(self, _name):
+        with self.lock:
+            return self.add(self.data)
+
+
+HIDDEN_COUNTERS = {
+    "ndarray": (lambda: np.zeros(1, int), lambda data: int(np.add(data, 1, out=data)[0])),
+    "array": (lambda: array.array("b"), lambda data: data.append(0) or len(data)),
+    "BytesIO": (io.BytesIO, lambda data: data.write(b"x") and data.tell()),
+    "SimpleQueue": (SimpleQueue, lambda data: data.put(0) or data.qsize()),
+    "range_iterator": (lambda: iter(range(1, 9)), next),
+}
+
+
+@pytest.mark.parametrize("kind", HIDDEN_COUNTERS)
+def test_a_change_that_cannot_be_undone_is_refused_as_soon_as_it_matters(kind: str) -> None:
+    one_client = History()
+    two_keys = History()
+    for number in (1, 2):
+        completed(one_client, "add", result=number)
+        completed(two_keys, "add", result=1, key=number)
+    two_clients = History()
+    with two_clients.record("add") as first, two_clients.record("add") as second:
+        first.result = 2
+        second.result = 1
+    one_client.check(in_place, initial=HiddenCounter(*HIDDEN_COUNTERS[kind]))
+    for history in (two_keys, two_clients):
+        with pytest.raises(rpcnet.ConfigError, match=f"class {kind}, whose changes the check cannot undo"):
+            history.check(in_place, initial=HiddenCounter(*HIDDEN_COUNTERS[kind]))
+
+
+def test_an_array_that_the_model_only_reads_does_not_prevent_a_verdict() -> None:
+    fake = FakeRegister()
+    fake.table = np.arange(3)
+    fake.lock = threading.RLock()
+    for seed in range(20):
+        history, operations = random_history(seed, register)
+        assert is_linearizable(history, in_place, fake) == by_brute_force(operations, register), seed
+
+
+class FrozenModel(pydantic.BaseModel, frozen=True):
+    value: int
+
+
+Priority = enum.IntEnum("Priority", {f"P{number}": number for number in range(100)})
+
+
+@pytest.mark.parametrize("make_value", [lambda number: FrozenModel(value=number), Priority], ids=["model", "enum"])
+def test_frozen_models_and_enums_need_about_the_memory_of_frozen_dataclasses(make_value) -> None:
+    def peak(make) -> int:
+        history = History()
+        for number in range(100):
+            completed(history, "push", make(number))
+        tracemalloc.start()
+        try:
+            history.check(queue)
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    assert peak(make_value) < 3 * peak(Job)
+
+
 def test_an_exception_of_the_model_names_the_operation_and_the_state() -> None:
     def strict_queue(state, name, *arguments):
         return ((*state, *arguments), None) if name == "push" else (state[1:], state[0])
@@ -488,15 +567,15 @@ def after_a_write_and_a_read() -> History:
         (rpcnet.NotFound(), "NotFound"),
         (rpcnet.AlreadyExists(), "AlreadyExists"),
         (NoSuchKey(), "NoSuchKey"),
+        (rpcnet.Internal("KeyError"), "Internal"),
         (ExceptionGroup("of a nursery", [rpcnet.NotFound()]), "NotFound"),
     ],
 )
-def test_an_answer_that_has_left_a_block_gets_a_warning(error: Exception, name: str) -> None:
+def test_an_answer_that_has_left_a_block_leaves_the_check_without_a_verdict(error: Exception, name: str) -> None:
     history = after_a_write_and_a_read()
     failed(history, "read", error=error)
-    with pytest.warns(RuntimeWarning, match=f"{name} has left the block of 'read'") as caught:
+    with pytest.raises(CheckInconclusive, match=f"{name} has left the block of 'read'"):
         history.check(register)
-    assert [warning.filename for warning in caught] == [__file__]
 
 
 @pytest.mark.parametrize(
@@ -504,7 +583,7 @@ def test_an_answer_that_has_left_a_block_gets_a_warning(error: Exception, name: 
     [rpcnet.Unavailable(), rpcnet.FailedPrecondition(), rpcnet.Aborted(), TimeoutError(), NoQuorum()],
     ids=repr,
 )
-def test_an_error_that_a_fault_may_cause_gets_no_warning(error: Exception) -> None:
+def test_an_error_that_a_fault_may_cause_is_an_unknown_outcome(error: Exception) -> None:
     history = after_a_write_and_a_read()
     for _ in range(10):
         failed(history, "read", error=error, key="without any result")
@@ -521,7 +600,7 @@ def test_an_application_error_that_every_kind_of_operation_gets_is_not_taken_for
     history.check(register)
 
 
-def test_an_answer_that_is_recorded_and_raised_again_gets_no_warning() -> None:
+def test_an_answer_that_is_recorded_and_raised_again_is_checked() -> None:
     history = History()
     with suppress(rpcnet.NotFound), history.record("read") as operation:
         operation.result = None
@@ -530,7 +609,7 @@ def test_an_answer_that_is_recorded_and_raised_again_gets_no_warning() -> None:
 
 
 @pytest.mark.parametrize("error", [KeyError(), rpcnet.Unimplemented(never_ran=True)], ids=repr)
-def test_five_operations_of_a_name_without_any_result_get_a_warning(error: Exception) -> None:
+def test_five_operations_of_a_name_without_any_result_leave_no_verdict(error: Exception) -> None:
     history = History()
     completed(history, "write", 1)
     for key in range(4):
@@ -539,11 +618,11 @@ def test_five_operations_of_a_name_without_any_result_get_a_warning(error: Excep
         refused.discard()
     history.check(register)
     failed(history, "read", error=error)
-    with pytest.warns(RuntimeWarning, match="no operation 'read' has a result"):
+    with pytest.raises(CheckInconclusive, match="no operation 'read' has a result"):
         history.check(register)
 
 
-def test_no_warning_hides_a_violation() -> None:
+def test_a_lost_answer_does_not_hide_a_violation() -> None:
     history = after_a_write_and_a_read()
     failed(history, "read", error=rpcnet.NotFound())
     completed(history, "read", result=2)
