@@ -10,8 +10,7 @@ The rules of this file:
   unanswered. It is then *ejected* for all methods: the client avoids it until it answers. Its connection stays open,
   because a node whose event loop is blocked for a while is silent too.
 * All calls with the same routing *key* go to one node, which has the key's state. So they stay with a silent node for
-  two seconds (``KEYS_STAY``). If a key is declared never to move to another node, ``Ejections.move_keys`` leaves it
-  alone, so its calls stay until gossip declares the node failed.
+  two seconds (``KEYS_STAY``) if the key may spill over. Any other key stays until gossip takes it from the node.
 * Silence is counted in ticks rather than in seconds, so that a stall of this process is not blamed on a node.
 * A node is only checked if it was called, and has not acknowledged everything since.
 """
@@ -44,7 +43,7 @@ class _Wait:
     1. The wait begins at the first tick after a call, if the node has no connection or has unacknowledged data.
     2. Each further tick is counted in ``ticks``.
     3. When the node has had enough time, ``is_silent`` is set, and the node is ejected. Calls with keys still go there.
-    4. ``KEYS_STAY`` seconds later, the keys move to other nodes too.
+    4. ``KEYS_STAY`` seconds later, the keys that may spill over move to other nodes too.
 
     The wait can be over at any step (``_is_over``). It is then deleted, and an ejection for silence ends.
     """

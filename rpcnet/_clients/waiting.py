@@ -553,7 +553,8 @@ class WaitingCalls:
 
         The worker is no longer reserved once this returns. So the call must start before its task sleeps again.
         """
-        why = f"every worker for {target.full_name} has {limit.max_in_flight} calls of this client in flight"
+        who = "every worker" if target.node is None else f"the node {target.node!r}"
+        why = f"{who} for {target.full_name} has {limit.max_in_flight} calls of this client in flight"
         if self.for_room >= limit.max_waiting:
             await trio.lowlevel.checkpoint()
             raise self._refusal(f"{why}, and {limit.max_waiting} wait already; see LoadLimit")

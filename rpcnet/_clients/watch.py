@@ -19,7 +19,7 @@ Terms:
 * A *place* is what the judge of jobs calls a node: one run of the node's process.
 * A call may have a routing *key*, which ties it to the node that has the key's state. Its ``Tie`` is ``NONE`` without a
   key, ``KEY`` if it may spill over to another node, and ``STRICT_KEY`` if it may not. Each ejection only diverts the
-  calls up to a certain tie. So calls without a key may avoid a node while calls with a key still go there.
+  calls up to a certain tie. No ejection diverts a call with a ``STRICT_KEY``.
 * A *tick* is one firing of the timer. Ticks are usually at least ``TICK`` seconds apart.
 
 An attempt is in ``_Method.running`` from :meth:`Watch.begin` until the first of these events:
@@ -236,8 +236,7 @@ class Watch:
 
         Of all ejections, only an open circuit breaker excludes a node here.
         """
-        # A call with the firmest tie is only diverted by a circuit breaker, so ask as if the job had that tie.
-        nodes = self.ejections.usable(ALL_METHODS, nodes, Tie.STRICT_KEY)
+        nodes = self.ejections.usable(ALL_METHODS, nodes, Tie.JOB_RETRY)
         slots_of = partial(self._slots_of, target)
         return self.places_of(target).for_retry(nodes, tried, since, self._now(), is_last=is_last, slots_of=slots_of)
 
@@ -413,8 +412,10 @@ class Watch:
         return self._resumed_at > attempt.begun or self._now() >= self._due + _STALL
 
     def _accuse(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, reason: Reason) -> None:
-        """Count an attempt against its node, unless the node is silent anyway, or is the only worker."""
+        """Count an attempt against its node, unless the node is silent anyway, or such calls have no other node."""
         target = attempt.target
+        if self._caller.tie_of(target, attempt.body) is Tie.STRICT_KEY:
+            return
         if not self.is_silent(node) and len(self._caller.workers_of(target)) > 1:
             key = target.keys.of(attempt.body)
             is_repeatable = self._caller.is_repeatable(target)

@@ -287,6 +287,8 @@ def service_class(name, allow=None, key=None, *, holds_values=False, service_con
     probe, *methods = (plain_methods if runtime is Thread else async_methods)(runtime, kind, declared)
     wrap = holding if holds_values else lambda method: method
     methods = [batched_method(runtime, kind, declared, wrap)] if handler.is_batched else map(wrap, methods)
+    if key is not None:
+        limits.setdefault("end_if_moved", False)
     members = {
         method.__name__: rpcnet.rpc(raises=[declared], allow=allow, key=key, **limits)(method) for method in methods
     }

@@ -49,7 +49,7 @@ class Rooms:
     async def where(self, room: str) -> str:
         return rpcnet.current_call().node.name
 
-    @rpcnet.rpc(key="room")
+    @rpcnet.rpc(key="room", end_if_moved=False)
     async def listen(self, room: str) -> AsyncIterator[str]:
         yield rpcnet.current_call().node.name
 

@@ -1,6 +1,5 @@
 """An application with keys, whose methods say where they run."""
 
-import math
 import os
 import time
 import uuid
@@ -39,11 +38,11 @@ class Rooms:
     async def serve(self, order: Order | None) -> int:
         return INDEX
 
-    @rpcnet.rpc(key="room")
+    @rpcnet.rpc(key="room", end_if_moved=False)
     def listen(self, room: str) -> Iterator[int]:
         yield INDEX
 
-    @rpcnet.rpc(key="room")
+    @rpcnet.rpc(key="room", end_if_moved=False)
     async def talk(self, lines: AsyncIterator[str], room: str) -> AsyncIterator[int]:
         yield INDEX
 
@@ -75,27 +74,27 @@ class Rooms:
 
 @rpcnet.service
 class Chat:
-    @rpcnet.rpc(key="room", spill_over=math.inf, end_if_moved=True)
+    @rpcnet.rpc(key="room", end_if_moved=True)
     async def listen(self, room: str) -> AsyncIterator[int]:
         yield os.getpid()
         await trio.sleep_forever()
 
-    @rpcnet.rpc(key="room", spill_over=math.inf, end_if_moved=True, idempotent=True)
+    @rpcnet.rpc(key="room", end_if_moved=True, idempotent=True)
     async def wait_until_owned_by(self, room: str, index: int) -> str:
         (folder() / f"waits in {INDEX}").touch()
         if index != INDEX:
             await trio.sleep_forever()
         return rpcnet.current_node().name
 
-    @rpcnet.rpc(key="room", spill_over=math.inf)
+    @rpcnet.rpc(key="room")
     async def where(self, room: str) -> int:
         return os.getpid()
 
-    @rpcnet.rpc(key="room", spill_over=math.inf)
+    @rpcnet.rpc(key="room")
     async def block(self, room: str) -> None:
         hold_the_gil(room)
 
-    @rpcnet.rpc(key="room", spill_over=math.inf)
+    @rpcnet.rpc(key="room")
     async def set_ready(self, room: str, ready: bool) -> None:
         rpcnet.current_node().health.set_ready(ready)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import math
 import os
 
 import rpcnet
@@ -17,21 +16,21 @@ class Zoo:
     def model(self, name: str) -> tuple[int, int]:
         return os.getpid(), next(_loads)
 
-    @rpcnet.rpc(key="model")
+    @rpcnet.rpc(key="model", spill_over=8)
     def run(self, model: str) -> tuple[int, int]:
         with self.model(model) as load:
             return load
 
-    @rpcnet.rpc(key="model")
+    @rpcnet.rpc(key="model", spill_over=8)
     @rpcnet.batched()
     def run_batched(self, model: list[str]) -> list[tuple[int, int]]:
         return [self.run(model[0])] * len(model)
 
-    @rpcnet.rpc(key="model", spill_over=math.inf)
+    @rpcnet.rpc(key="model")
     def run_in_place(self, model: str) -> tuple[int, int]:
         return self.run(model)
 
-    @rpcnet.rpc(key="conversation")
+    @rpcnet.rpc(key="conversation", spill_over=8)
     def chat(self, conversation: str, model: str) -> tuple[int, int]:
         return self.run(model)
 

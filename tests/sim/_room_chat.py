@@ -13,7 +13,7 @@ import trio
 import rpcnet
 
 ROOMS = [f"room {number}" for number in range(24)]
-FOLLOWS = {"spill_over": math.inf, "end_if_moved": True}
+FOLLOWS = {"end_if_moved": True}
 
 
 class Ticket(pydantic.BaseModel):
@@ -41,16 +41,16 @@ class Chat:
         finally:
             del self.listeners[room][send]
 
-    @rpcnet.rpc(key="room", spill_over=math.inf)
+    @rpcnet.rpc(key="room")
     async def say(self, room: str, message: int) -> None:
         for send in self.listeners[room]:
             send.send_nowait(message)
 
-    @rpcnet.rpc(key="room", spill_over=math.inf)
+    @rpcnet.rpc(key="room")
     async def pid(self, room: str) -> int:
         return os.getpid()
 
-    @rpcnet.rpc(key="room", spill_over=math.inf)
+    @rpcnet.rpc(key="room", end_if_moved=False)
     async def stay(self, room: str) -> AsyncIterator[str]:
         yield rpcnet.current_node().name
         await trio.sleep_forever()

@@ -158,11 +158,11 @@ class Breakers:
             record.ejections += 1
             record.in_a_row = record.calls = record.failures = record.earlier_calls = record.earlier_failures = 0
             pause = self._pause_of(record)
-            # ``Tie.STRICT_KEY`` makes all calls avoid the node, even the calls whose key belongs to it.
+            # ``Tie.JOB_RETRY`` makes all calls avoid the node, except the calls whose key never spills over.
             # A node whose trial does not end is restored after a while. ``fails_after`` makes that wait longer for a
             # node that takes long to fail.
             self._ejections.add(
-                Ejection(node, ALL_METHODS, Reason.BREAKER, now, pause, fails_after=now - begun, breaks=Tie.STRICT_KEY)
+                Ejection(node, ALL_METHODS, Reason.BREAKER, now, pause, fails_after=now - begun, breaks=Tie.JOB_RETRY)
             )
 
     def _count(self, record: _Record, verdict: Verdict, now: float) -> None:

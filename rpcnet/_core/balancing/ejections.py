@@ -89,8 +89,10 @@ class Tie(enum.IntEnum):
     """The call has no key, so any node will do."""
     KEY = 1
     """The call has a key, which may spill over to another node when its owner is crowded."""
-    STRICT_KEY = 2
-    """The call has a key that never spills over."""
+    JOB_RETRY = 2
+    """The call repeats a job. ``places.py`` chooses its node, so only a circuit breaker diverts it."""
+    STRICT_KEY = 3
+    """The call has a key that never spills over. No ejection diverts it."""
 
 
 @attrs.define(eq=False)

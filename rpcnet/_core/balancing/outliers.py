@@ -164,8 +164,8 @@ class Outliers:
         ejection = self._ejections.get(node, self._method)
         suspect = self._ensure_suspect(node)
         # Which calls will avoid the node if this failure ejects it? With `Tie.NONE`, only the calls without a key do.
-        # With the greater `Tie.STRICT_KEY`, all calls do. An ejection keeps this value in its field `breaks`.
-        tie = Tie.NONE if key is None else Tie.STRICT_KEY
+        # With `Tie.KEY`, so do the calls whose key may spill over. An ejection keeps this value in its field `breaks`.
+        tie = Tie.NONE if key is None else Tie.KEY
         if ejection is not None and ejection.breaks >= tie:
             # The node is already ejected for calls like this one.
             # `restored_at` is when the node will be restored if no trial fails. The first trial sets that time.

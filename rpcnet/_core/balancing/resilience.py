@@ -20,14 +20,15 @@ How often, and when:
 * All calls of a client share a budget, so retries stay a small part of the traffic when many calls fail at once (as in
   Finagle's RetryBudget and gRPC's retry throttling).
 
-An *excused* attempt does not count towards ``max_attempts``, and its retry takes nothing from the budget. There are two
-kinds:
+An *excused* attempt does not count towards ``max_attempts``, and its retry takes nothing from the budget. There are
+three kinds:
 
 1. Excused for good: the first refusal by each *draining* node, which is shutting down. The reason is that an autoscaler
    stops many nodes at the same time.
 2. Excused while the call waits for workers to appear: an attempt on a node that is down but not yet declared failed.
    Such an attempt sends nothing, and connecting has a backoff of its own. At a failure after the wait, all attempts of
    this kind count after all.
+3. Excused for good: an attempt that a node has ended because the call's key has moved, up to ``_MAX_MOVES`` times.
 """
 
 from __future__ import annotations
@@ -48,6 +49,8 @@ if TYPE_CHECKING:
 _DEFAULT_ATTEMPTS = 3
 _NEWS_OF_MOVE = 1.0
 """Seconds that a retry waits after its key has moved. The former owner usually knows of the move before the caller."""
+_MAX_MOVES = 10
+"""How often a call follows its key for free. While the nodes disagree about the owner, one move takes several tries."""
 _MAX_GROWTHS = 250
 """The wait stops growing after this many failures; a float would overflow not much later."""
 OUTAGE_MEMORY = 60.0
@@ -202,6 +205,8 @@ class RetryState:
         """The id of the node of each attempt, in order."""
         self._draining: list[str] = []
         """The nodes that have refused this call because they are draining. Each excuses one attempt for good."""
+        self._n_moves = 0
+        """How many attempts are excused because the call's key has moved."""
         self._has_doubted = False
         """Whether an attempt has already failed with a doubtful error."""
         self.failures: int = 0
@@ -215,11 +220,15 @@ class RetryState:
     def has_attempts_left(self) -> bool:
         """Return whether the policy and the budget allow an attempt after the current ones, such as a hedge.
 
-        This method does not know the time. So it excuses both kinds of attempts, even after the wait for workers.
+        This method does not know the time. So it excuses all kinds of attempts, even after the wait for workers.
         """
         # The failed attempts that count, plus the hedges, plus 1 for the attempt that is still running.
-        n_attempts = self.failures - len(self._draining) - self._excused_while_waiting + self.hedges + 1
+        n_attempts = self._count_failures() - self._excused_while_waiting + self.hedges + 1
         return n_attempts < self._policy.max_attempts and self._budget.tokens >= 1
+
+    def _count_failures(self) -> int:
+        """Return the number of failed attempts, without the attempts that are excused for good."""
+        return self.failures - len(self._draining) - self._n_moves
 
     # This method has three steps. It decides whether the failed attempt is excused, and counts the attempts that are
     # not. It then decides whether another attempt is allowed, and can help. Finally, it chooses the backoff, and pays
@@ -259,7 +268,7 @@ class RetryState:
 
         waits_for_workers = now < self._waits_until
         is_excused = self._excuse(error, waits_for_workers=waits_for_workers)
-        counted = self.failures - len(self._draining)
+        counted = self._count_failures()
         if waits_for_workers:
             counted -= self._excused_while_waiting
 
@@ -277,7 +286,7 @@ class RetryState:
 
         delay = rng.random() * policy.backoff(self.failures)
         if has_moved:
-            delay += _NEWS_OF_MOVE
+            delay = min(delay + _NEWS_OF_MOVE, (deadline - now) / 2)  # The new owner needs some of the time too.
         # The retry of a job takes nothing from the budget, but ``budget_burst=0`` still turns such retries off.
         is_free = is_excused or (prospect is Prospect.JOB and policy.budget_burst > 0)
         if now + delay >= deadline or not (is_free or self._budget.withdraw()):
@@ -288,6 +297,9 @@ class RetryState:
         """Return whether a failed attempt does not count towards ``max_attempts``, and record why."""
         if _is_from_drain(error) and self._avoided and self._avoided[-1] not in self._draining:
             self._draining.append(self._avoided[-1])
+            return True
+        if isinstance(error, Unavailable) and error.key_has_moved and self._n_moves < _MAX_MOVES:
+            self._n_moves += 1
             return True
         reached_no_handler = isinstance(error, (Unavailable, Unauthenticated)) and error.never_ran
         if reached_no_handler and waits_for_workers:

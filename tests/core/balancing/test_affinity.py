@@ -161,9 +161,8 @@ def test_a_rule_from_a_server_reads_nothing_but_keys_that_are_sent(fields):
         ],
         (str, {"key": "value", "default": "x" * 300}, "up to 256 characters"),
         (str, {"spill_over": 4}, "spill_over is for a method with key="),
-        (str, {"end_if_moved": True}, "end_if_moved is for a method with key= and spill_over=math.inf"),
-        (str, {"key": "value", "end_if_moved": True}, "end_if_moved needs spill_over=math.inf"),
-        (str, {"key": "value", "spill_over": 100, "end_if_moved": True}, "end_if_moved needs spill_over=math.inf"),
+        (str, {"end_if_moved": True}, "end_if_moved is for a method with key="),
+        (str, {"key": "value", "spill_over": 100, "end_if_moved": True}, "end_if_moved excludes spill_over"),
         *[
             (str, {"key": "value", "spill_over": wrong}, "must be a whole number from 1 to 65535, or math.inf")
             for wrong in (0, 1.5, "8", False, 1 << 16, math.nan)
@@ -189,7 +188,8 @@ def test_an_override_inherits_the_key_and_cannot_change_it():
             type("Branch", (service_with(str, key="value"),), {"method": rpcnet.rpc(**options)(method)})
         )
 
-    assert override().methods["method"].key == override(key="value", spill_over=8).methods["method"].key is not None
+    repeated = override(key="value", spill_over=math.inf)
+    assert override().methods["method"].key == repeated.methods["method"].key is not None
     for options in ({"key": "before"}, {"spill_over": 2}):
         with pytest.raises(ConfigError, match=r"Branch\.method: .* belongs to Shop\.method, where callers see it"):
             override(**options)
@@ -201,25 +201,16 @@ def test_an_override_inherits_or_adds_end_if_moved_and_keeps_the_contract():
 
         return definition_of(type("Branch", (base,), {"method": rpcnet.rpc(**options)(method)}))
 
-    plain = service_with(str, key="value", spill_over=math.inf)
-    ending = service_with(str, key="value", spill_over=math.inf, end_if_moved=True)
+    plain = service_with(str, key="value")
+    ending = service_with(str, key="value", end_if_moved=True)
     assert contract(plain).descriptions == contract(ending).descriptions
-    definitions = [override(plain), override(plain, end_if_moved=True), override(ending)]
-    assert [definition.methods["method"].end_if_moved for definition in definitions] == [False, True, True]
-    with pytest.raises(ConfigError, match=r"^Branch\.method: end_if_moved needs spill_over=math\.inf"):
-        override(service_with(str, key="value"), end_if_moved=True)
+    definitions = [override(base, end_if_moved=choice) for base in (plain, ending) for choice in (None, False, True)]
+    choices = [definition.methods["method"].end_if_moved for definition in definitions]
+    assert choices == [None, False, True, True, True, True]
+    with pytest.raises(ConfigError, match=r"^Branch\.method: end_if_moved excludes spill_over"):
+        override(service_with(str, key="value", spill_over=8), end_if_moved=True)
     with pytest.raises(ConfigError, match=r"end_if_moved = 'yes' of .*: must be True or False"):
         override(plain, end_if_moved="yes")
-
-
-def test_a_full_batch_does_not_spill_over():
-    @rpcnet.service
-    class Models:
-        @rpcnet.rpc(key="model")
-        @rpcnet.batched(max_size=32)
-        def method(self, model: list[str]) -> list[int]: ...
-
-    assert definition_of(Models).methods["method"].key.spill_over == 32
 
 
 def test_adding_a_key_changes_no_hash_and_is_compatible():

@@ -135,7 +135,8 @@ def test_keys_leave_nodes_that_have_only_failed_for_two_seconds_while_others_wor
     assert table.usable(READ, NODES, Tie.KEY) is NODES
     fail(outliers, A, 3, key="y")
     fail(outliers, B, 3, key="z")
-    assert table.usable(READ, NODES, Tie.STRICT_KEY) == (C, D)
+    assert table.usable(READ, NODES, Tie.KEY) == (C, D)
+    assert table.usable(READ, NODES, Tie.STRICT_KEY) is NODES
 
 
 @pytest.mark.medium
@@ -150,9 +151,9 @@ def test_bursts_of_bad_keys_move_none(table, outliers):
 
 def test_silence_moves_only_keys_that_may_spill_over(table):
     table.add(silence := Ejection(A, ALL_METHODS, Reason.SILENT, 0, math.inf))
-    assert [table.excludes(A, READ, tie) for tie in Tie] == [True, False, False]
+    assert [table.excludes(A, READ, tie) for tie in Tie] == [True, False, False, False]
     table.move_keys(silence)
-    assert [A in table.usable(READ, NODES, tie) for tie in Tie] == [False, False, True]
+    assert [A in table.usable(READ, NODES, tie) for tie in Tie] == [False, False, True, True]
 
 
 @pytest.mark.parametrize("sign", ["overload", "timeout", "recovery"])

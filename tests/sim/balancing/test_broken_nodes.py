@@ -312,14 +312,15 @@ def test_the_watch_has_no_timer_while_the_client_is_idle_or_in_a_long_poll():
     play(scenario)
 
 
-@pytest.mark.parametrize("strategy", [None, rpcnet.ConsistentHash])
+@pytest.mark.parametrize("spills_over", [True, False])
 @pytest.mark.parametrize("is_connected", [True, False])
-def test_a_key_stays_through_two_seconds_of_silence_and_a_strict_one_for_longer(strategy, is_connected):
+def test_a_key_stays_through_two_seconds_of_silence_and_a_strict_one_for_longer(spills_over, is_connected):
     async def scenario(site):
         async def call(number):
             nodes[number] = await write()
 
-        client, nodes = await site.connect(balancing=strategy and strategy()), {}
+        strategy = rpcnet.ConsistentHash(spill_over=100) if spills_over else None
+        client, nodes = await site.connect(balancing=strategy), {}
         finder = client if is_connected else await site.connect()
         owners = {await finder.stub(Disk, key=key).read(): key for key in range(12)}
         write = client.stub(Disk, key=owners["n1"], timeout=30).write
@@ -331,12 +332,12 @@ def test_a_key_stays_through_two_seconds_of_silence_and_a_strict_one_for_longer(
                 await trio.sleep(0.1)
             site.cluster.resume(site.nodes[1])
         assert {node for number, node in nodes.items() if number < 20} == {"n1"}
-        assert not is_connected or (nodes[29] == "n1") == (strategy is not None)
+        assert not is_connected or (nodes[29] != "n1") == spills_over
 
     play(scenario, config=rpcnet.NodeConfig(detector=rpcnet.DetectorConfig(probe_interval=10, pause_tolerance=10)))
 
 
-@pytest.mark.parametrize("strategy", [None, rpcnet.ConsistentHash])
+@pytest.mark.parametrize("strategy", [None, lambda: rpcnet.ConsistentHash(spill_over=8)], ids=["strict", "cache"])
 def test_a_failed_call_with_a_key_is_not_retried_without_its_state(strategy):
     async def scenario(site):
         client = await site.connect(balancing=strategy and strategy())

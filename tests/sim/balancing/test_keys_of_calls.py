@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import math
 from collections.abc import AsyncIterator
 from functools import partial
 
@@ -41,12 +40,12 @@ class Desk:
     async def upload(self, parts: AsyncIterator[int], user: str) -> str:
         return self.name
 
-    @rpcnet.rpc(key="user")
+    @rpcnet.rpc(key="user", spill_over=8)
     async def stay(self, user: str) -> AsyncIterator[str]:
         yield self.name
         await trio.sleep_forever()
 
-    @rpcnet.rpc(key="user", spill_over=math.inf)
+    @rpcnet.rpc(key="user", end_if_moved=False)
     async def insist(self, user: str) -> AsyncIterator[str]:
         yield self.name
         await trio.sleep_forever()
@@ -219,7 +218,7 @@ def test_a_client_with_one_key_stays_at_its_owner_while_the_load_is_even(balanci
             await trio.sleep(20)
             reached = set()
             for _ in range(15):
-                reached.add(await desk.who("lobby"))
+                reached.update(await occupied(desk.stay, 1, "lobby"))
                 await trio.sleep(1)
         assert reached == {order_of(writer, "lobby")[0]}
 
@@ -248,7 +247,7 @@ def test_a_client_counts_the_calls_that_spill_over_and_no_others(balancing):
 
 
 @pytest.mark.slow
-def test_the_key_of_a_stub_is_not_ignored_silently(caplog):
+def test_only_a_strategy_that_reads_keys_overrides_the_key_of_a_stub():
     class ByKey:
         uses_keys = True
 
@@ -259,10 +258,8 @@ def test_the_key_of_a_stub_is_not_ignored_silently(caplog):
         node, *_ = await started(cluster)
         own = rpcnet.ClusterClient(node, balancing=ByKey())
         assert [await own.stub(Desk, key="n1").plain(), await own.stub(Desk).who("n2")] == ["n1", "n2"]
-        assert "key=" not in caplog.text
         in_turn = rpcnet.ClusterClient(node, balancing=rpcnet.RoundRobin())
-        assert len({await in_turn.stub(Desk, key="k").plain() for _ in range(3)}) == 3
-        assert caplog.text.count("key= does not choose the node with the strategy RoundRobin") == 1
+        assert {await in_turn.stub(Desk, key="k").plain() for _ in range(3)} == {order_of(node, "k")[0]}
         assert {await node.stub(Desk, key=42).plain() for _ in range(8)} == {order_of(node, "42")[0]}
         with pytest.raises(rpcnet.ConfigError, match=r"key = 4\.2: must be a str, an int"):
             node.stub(Desk, key=4.2)

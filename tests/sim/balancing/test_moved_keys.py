@@ -135,7 +135,7 @@ def test_a_call_at_another_node_has_a_second_in_which_that_node_may_become_its_o
             await trio.sleep(10)
         assert early.error is None
         assert astray.ended_at - astray.began_at == pytest.approx(1, abs=0.01)
-        assert "a selector, node=, a strategy or a policy such as LoadLimit leads it away" in astray.error.message
+        assert "a selector, node= or a strategy leads it away" in astray.error.message
 
     run(scenario)
 
@@ -224,7 +224,7 @@ def test_an_idempotent_call_is_retried_at_the_new_owner(change, seconds):
 
 
 @pytest.mark.medium
-def test_a_retry_returns_to_an_owner_that_has_failed_the_call_once():
+def test_a_retry_stays_at_an_owner_that_has_failed_the_call_once():
     reached = []
 
     @rpcnet.service
@@ -240,8 +240,7 @@ def test_a_retry_returns_to_an_owner_that_has_failed_the_call_once():
         [handle, _] = await cluster.start(2, services=lambda _: [Flaky()])
         await cluster.converged()
         await handle.node.stub(Flaky).poll("lobby")
-        first, second = (owner.name for owner in handle.node.workers.owners(Flaky, "lobby"))
-        assert reached == [first, second, first]
+        assert reached == [handle.node.workers.owners(Flaky, "lobby")[0].name] * 2
 
     run(scenario)
 
