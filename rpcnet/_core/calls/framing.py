@@ -197,6 +197,15 @@ def timeout_to_wire(seconds: float) -> int:
     return ceil(milliseconds) if milliseconds > 1 else 1
 
 
+def is_at_deadline(now: float, deadline: float) -> bool:
+    """Return whether a call that is cancelled now is cancelled for its deadline.
+
+    The cancellation may come a few milliseconds early, because timeouts are rounded up for the wire, and because
+    asyncio and threads have timers of their own.
+    """
+    return now >= deadline - 0.005
+
+
 class _Assembly:
     """A long body of which some bytes have arrived.
 

@@ -34,6 +34,7 @@ error. ``abort`` is ``finish``, with an error if values were missing or unread.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import ClassVar, Protocol
 
@@ -129,6 +130,7 @@ class CallStream:
         "_watermark",
         "_window",
         "call_id",
+        "deadline",
         "error",
         "is_over",
         "may_send",
@@ -146,6 +148,8 @@ class CallStream:
         self._link = owner.link
         self.stream_id: int = stream_id
         self.call_id: int = call_id
+        self.deadline: float = math.inf
+        """At the client: when the caller stops waiting."""
         self._credit = SendCredit(credit)
         self._window = ReceiveWindow(window, owner.growth)
         self._watermark = watermark

@@ -32,6 +32,7 @@ The rules of this file:
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -54,6 +55,7 @@ from rpcnet._core.calls.framing import (
     StreamKind,
     encode_frame,
     encode_head,
+    is_at_deadline,
     pack_head,
 )
 from rpcnet._core.calls.sharing import MAPPED_BYTES, counted_bytes, join_references
@@ -73,6 +75,7 @@ from rpcnet.errors import (
     ProtocolError,
     ResourceExhausted,
     RpcNetError,
+    Status,
     StatusError,
     Unavailable,
     Unimplemented,
@@ -92,6 +95,7 @@ from .session import (
     CLOSE_PROTOCOL_ERROR,
     MAX_STATE_BYTES,
     STREAM_CANCELLED,
+    STREAM_TIMED_OUT,
     InboundStream,
     Session,
 )
@@ -120,6 +124,7 @@ class LargeCall(NamedTuple):
     number: int
     body: bytes
     timeout_ms: int
+    deadline: float
     even_draining: bool
     is_tentative: bool
 
@@ -350,17 +355,22 @@ class ClientSession(Session):
         Raises:
             StatusError: the error that the call ended with.
         """
+        deadline = self._deadline_in(timeout_ms)
         if len(self._calls) >= self._max_calls:
             await self._wait_for_room()
         if len(body) > self._lane_limit:
             return await self._call_on_stream(
-                LargeCall(kind, number, body, timeout_ms, even_draining, kind in TENTATIVE_CALLS)
+                LargeCall(kind, number, body, timeout_ms, deadline, even_draining, kind in TENTATIVE_CALLS)
             )
         self._check_open(even_draining=even_draining)
         waiter = PendingCall()
         waiter.is_tentative = kind in TENTATIVE_CALLS
+        waiter.deadline = deadline
         self.send_call(waiter, kind, number, body, timeout_ms)
         return await waiter.wait()
+
+    def _deadline_in(self, timeout_ms: int) -> float:
+        return self._pump.clock.current_time() + timeout_ms / 1000 if timeout_ms else math.inf
 
     def can_send(self, body: bytes) -> bool:
         """Return whether a call with these arguments fits on a lane, and is within the limit of calls in flight.
@@ -450,6 +460,7 @@ class ClientSession(Session):
             self._check_open(even_draining=call.even_draining)
             waiter = self._request(StreamKind.CALL, call.kind, call.number, call.timeout_ms, call.body)
             waiter.is_tentative = call.is_tentative
+            waiter.deadline = call.deadline
             return await waiter.wait()
         finally:
             self._request_bytes.release(size)
@@ -547,6 +558,7 @@ class ClientSession(Session):
             StatusError: the call was rejected; no request was taken from the application's iterator.
         """
         check_request(body, self.message_limit, self.peer_name)
+        deadline = self._deadline_in(timeout_ms)
         await self._wait_to_send(len(body))
         self._check_open(even_draining=even_draining)
         config = self._config
@@ -554,6 +566,7 @@ class ClientSession(Session):
             self, -1, 0, credit=0, window=config.stream_window_bytes, watermark=config.send_watermark_bytes
         )
         stream.call_id = self._calls.begin(stream)
+        stream.deadline = deadline
         data = bytes([StreamKind.CALL]) + encode_frame(kind, stream.call_id, number, timeout_ms, bytes(body))
 
         def begin(stream_id: int) -> None:
@@ -592,18 +605,20 @@ class ClientSession(Session):
         self._make_room()
         if stream.stream_id >= 0:  # Otherwise the call has no stream yet. `begin` in `open_call` will reset it.
             # Most tasks do not wait for the end of a cancelled handler. `add` returns True if the current task will.
-            self._cancel_stream(stream.stream_id, is_awaited=self._cancelled_streams.add(stream.stream_id))
+            is_awaited = self._cancelled_streams.add(stream.stream_id)
+            self._cancel_stream(stream.stream_id, stream.deadline, is_awaited=is_awaited)
 
-    def _cancel_stream(self, stream_id: int, *, is_awaited: bool = False) -> None:
+    def _cancel_stream(self, stream_id: int, deadline: float = math.inf, *, is_awaited: bool = False) -> None:
         """Reset a call's own stream. With ``is_awaited``, a task waits until the server's handler has ended."""
         self._forget_stream(stream_id)
         self._output.pop(stream_id, None)
         self._long.drop(stream_id)
-        self.link.reset(stream_id, STREAM_CANCELLED)
+        code = STREAM_TIMED_OUT if is_at_deadline(self._pump.clock.current_time(), deadline) else STREAM_CANCELLED
+        self.link.reset(stream_id, code)
         # STOP_SENDING would make the server end its half immediately. Without it, the server ends that half when the
         # handler has ended, which is the signal that a waiting task needs.
         if not is_awaited:
-            self.link.stop(stream_id, STREAM_CANCELLED)
+            self.link.stop(stream_id, code)
 
     async def exchange_state(self, payload: bytes) -> bytes:
         """Send this node's list of members and return the peer's. A checkpoint; cancelling abandons the exchange.
@@ -651,14 +666,16 @@ class ClientSession(Session):
             self._make_room()
 
     def send_cancel(self, waiter: PendingCall) -> None:
-        """Tell the server that the caller has stopped waiting."""
+        """Tell the server that the caller has stopped waiting, and whether its deadline is the reason."""
         if self._closed is not None:
             return
         if waiter.lane >= 0:
-            self.write(waiter.lane, encode_frame(FrameKind.CANCEL, waiter.call_id))
+            is_late = is_at_deadline(self._pump.clock.current_time(), waiter.deadline)
+            reason = Status.DEADLINE_EXCEEDED if is_late else 0
+            self.write(waiter.lane, encode_frame(FrameKind.CANCEL, waiter.call_id, reason))
             self._cancelled.add(waiter.call_id)
         elif waiter.stream_id is not None:
-            self._cancel_stream(waiter.stream_id)
+            self._cancel_stream(waiter.stream_id, waiter.deadline)
 
     def _check_open(self, *, even_draining: bool = False) -> None:
         """Raise an error if no call may be sent: the connection has ended, or the server drains (shuts down)."""

@@ -16,6 +16,7 @@ from contextvars import Context
 from typing import Protocol
 
 from rpcnet._core.calls.bodies import Affinity
+from rpcnet._core.calls.framing import is_at_deadline
 from rpcnet._core.calls.notes import Note
 from rpcnet.errors import CallCancelled, StatusError
 
@@ -108,6 +109,8 @@ class IncomingCall:
     scope: HandlerScope | None = None
     """Cancels the call while it waits for a slot, or while its handler is suspended."""
     is_cancelled: bool = False
+    has_timed_out: bool = False
+    """Whether the call was cancelled for its deadline."""
     is_early: bool = False
     """Whether the call arrived before the handshake was complete, so that it may be a replay by an attacker."""
     stream: CallStream | None = None
@@ -170,8 +173,19 @@ class IncomingCall:
 
     def cancel(self) -> None:
         """Cancel the handler, or prevent it from starting."""
+        # A caller of 0.12.0 does not say why it cancels, and neither does a caller that closes its connection.
+        if self.deadline != math.inf and not self.is_cancelled and is_at_deadline(self.session.heard_at, self.deadline):
+            self.has_timed_out = True
         self.is_cancelled = True
         if self.scope is not None:
             self.scope.cancel()
         if self.stream is not None:  # a handler that goes on must not wait for credit or requests that never come
             self.stream.abort()
+
+    def has_missed_deadline(self, now: float) -> bool:
+        """Return whether the caller of a call that ends now has stopped waiting because of its deadline."""
+        if self.is_cancelled:
+            return self.has_timed_out
+        # A handler that blocks the event loop ends before the cancellation is read. The caller does not know the
+        # method's own `timeout`, and so still takes a result that comes after it.
+        return now >= self.deadline and self.timeout is None

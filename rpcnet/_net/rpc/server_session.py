@@ -99,7 +99,7 @@ from rpcnet.errors import CallCancelled, ProtocolError, ResourceExhausted, Statu
 
 from .call_stream import CallStream
 from .incoming_call import LOOSE, IncomingCall
-from .session import MAX_STATE_BYTES, STREAM_CANCELLED, STREAM_DONE, InboundStream, Session
+from .session import MAX_STATE_BYTES, STREAM_CANCELLED, STREAM_DONE, STREAM_TIMED_OUT, InboundStream, Session
 from .shared_arguments import KeptParts
 from .two_way import ReverseClientSession
 
@@ -613,6 +613,7 @@ class ServerSession(Session):
         if frame.kind == FrameKind.CANCEL:
             running = self._incoming.get(frame.call_id)
             if running is not None:
+                running.has_timed_out = frame.a == Status.DEADLINE_EXCEEDED  # The first number is the caller's reason.
                 running.cancel()
             elif frame.call_id in self._long_results:
                 self._stop_result(*self._long_results.pop(frame.call_id))
@@ -812,6 +813,20 @@ class ServerSession(Session):
             raise ProtocolError(f"{stream.kind.name} stream without a frame")
         if stream.call_stream is not None:
             stream.call_stream.end()
+
+    def link_reset(self, link: QuicLink, stream_id: int, code: int) -> None:
+        """Also record why the client has reset the stream."""
+        self._note_timeout(stream_id, code)
+        super().link_reset(link, stream_id, code)
+
+    def link_stopped(self, link: QuicLink, stream_id: int, code: int) -> None:
+        """Also record why the client has stopped the stream."""
+        self._note_timeout(stream_id, code)
+        super().link_stopped(link, stream_id, code)
+
+    def _note_timeout(self, stream_id: int, code: int) -> None:
+        if code == STREAM_TIMED_OUT and (call := self._own_streams.get(stream_id)) is not None:
+            call.has_timed_out = True
 
     def on_stream_reset(self, stream_id: int, stream: InboundStream | None) -> None:
         """Cancel the call of a stream that was reset."""

@@ -95,6 +95,7 @@ CLOSE_PEER_FAILED = 0x104
 # The codes with which a session resets or stops a stream.
 STREAM_CANCELLED = 0x110
 STREAM_DONE = 0x111
+STREAM_TIMED_OUT = 0x112
 MAX_STATE_BYTES = 32 << 20
 """The largest full-state exchange, in bytes: about 200,000 members."""
 _MAX_CANCELLED = 1024
