@@ -20,6 +20,8 @@ The rules of this file:
 * A batch belongs to no single call. It goes on while any of its calls waits for it; see :class:`_Batch`.
 * The handler may fill the same objects for each batch. So the outcome of every call is *captured*, which means encoded
   or copied, as soon as the handler returns.
+* An error that the handler raises may be about one caller's input, such as ``NotFound``. So the callers of a batch of
+  several calls get neither its message nor a status that would be wrong for them; see :func:`_for_all_callers`.
 * A call does not enter a batch if it is cancelled, has expired, or has waited for ``queue_timeout``. Without that
   setting, a call may wait for any length of time, because each batch ends at some time.
 
@@ -50,8 +52,14 @@ import itertools
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
 from typing import Any, TypeVar, cast
 
 import attrs
@@ -71,11 +79,11 @@ from rpcnet._services.keys import key_text
 from rpcnet._util.context import call_depth, served_call, serving_run
 from rpcnet._util.error_copies import copy_of_error
 from rpcnet.config import RpcConfig
-from rpcnet.errors import ConfigError, DeadlineExceeded, Internal
+from rpcnet.errors import ConfigError, DeadlineExceeded, Internal, Status, StatusError, error_for_status
 
 from .capture import Capture, Captured, Failed, Later, captured_inside
 from .drain import Drain
-from .errors import note_failure
+from .errors import leading_error, note_failure
 from .handlers import Invoke
 from .shedding import DRAINING, no_thread, overloaded
 from .timeouts import HandlerTimeouts
@@ -86,6 +94,14 @@ _BEFORE_TIMEOUT = 0.9
 """The share of ``queue_timeout`` after which a batch starts, however long ``max_wait`` is."""
 _MAX_ASIDE = 100
 """While more batches than this are aside, each perhaps with a thread, no new batch starts."""
+_TRUE_FOR_ALL = (
+    Status.UNAVAILABLE,
+    Status.RESOURCE_EXHAUSTED,
+    Status.DEADLINE_EXCEEDED,
+    Status.ABORTED,
+    Status.CANCELLED,
+)
+"""The statuses that only say that the work was not done. They claim nothing about an input, and govern retries."""
 
 Place = Callable[..., Awaitable[Any]]
 """Runs a function with arguments in a thread or in asyncio, as the handler requires, and returns its result."""
@@ -133,6 +149,8 @@ class _Batch:
     """Required of a ``ServedCall``. A batch has no caller and no metadata."""
     n_gone: int = 0
     """How many of its calls have left, and so no longer wait for it."""
+    common_error: BaseException | None = None
+    """An error that is known to concern all of its calls alike, so that they may get it unchanged."""
 
     @property
     def affinity(self) -> Affinity | None:
@@ -143,7 +161,24 @@ class _Batch:
         """Return a list of values for each parameter: calls with ``(1, "a"), (2, "b")`` give ``[1, 2], ["a", "b"]``."""
         return [list(column) for column in zip(*(member.arguments for member in self.members), strict=True)]
 
-    def span(self, method: str) -> AbstractContextManager[object]:
+    @contextmanager
+    def running(self, method: str) -> Iterator[None]:
+        """Surround the handler and its ``@around_calls`` blocks: trace them, and make their error fit for all calls."""
+        try:
+            with self._span(method):
+                yield
+        except Exception as error:
+            if self._may_share(leading_error(error)):
+                raise
+            raise _for_all_callers(cast("StatusError", leading_error(error)), method) from error
+        finally:
+            self.common_error = None  # Its traceback refers to this batch.
+
+    def _may_share(self, error: BaseException) -> bool:
+        """Return whether each call may get an error. Of an error without a status, callers only learn the class."""
+        return len(self.members) == 1 or error is self.common_error or not isinstance(error, StatusError)
+
+    def _span(self, method: str) -> AbstractContextManager[object]:
         """Return the context manager with the batch's tracing span; it does nothing unless a call is traced."""
         traced = [member.traced for member in self.members if member.traced is not None]
         if not traced:
@@ -472,7 +507,7 @@ class Batcher:
             # `in_thread` opens the blocks of `@around_calls`, and is None without any. `Capture.result` turns a result
             # that cannot be sent into a failed outcome. Inside the blocks, `_capture_in_thread` raises instead, so that
             # the blocks see the error.
-            with batch.span(self._method.full_name), (self._around.in_thread or nullcontext)():
+            with batch.running(self._method.full_name), (self._around.in_thread or nullcontext)():
                 rows = self._rows(self._function(*batch.columns()), batch)
                 return _captured(batch, rows, _capture_in_thread if self._around.in_thread else Capture.result)
         except Exception as error:  # noqa: BLE001 - a handler may raise anything
@@ -485,7 +520,7 @@ class Batcher:
             rows = self._rows(await self._function(*batch.columns()), batch)
             return _captured(batch, rows, Capture.result_inside if self._around.in_task else Capture.result)
 
-        span = batch.span(self._method.full_name)
+        span = batch.running(self._method.full_name)
         if self._around.in_task:  # `captured_inside` enters the span and the blocks, and captures errors as below.
             return await captured_inside(self._around.in_task, run, [member.capture for member in batch.members], span)
         try:
@@ -500,12 +535,43 @@ class Batcher:
             return split_results(returned, len(batch.members), self._method.full_name, self._method.result)
         except Internal as error:
             log.error("%s", error.message, extra={"method": self._method.full_name})  # noqa: TRY400 - no user code
+            batch.common_error = error
             raise
 
 
 def while_batch_is_blocked(call: object) -> AbstractAsyncContextManager[None]:
     """Return a context manager inside which ``call`` steps aside if it is a batch. Otherwise it does nothing."""
     return call.batcher.stepping_aside(call) if isinstance(call, _Batch) else nullcontext()
+
+
+def noted_for_batch(call: object, arguments: Hashable, error: BaseException) -> BaseException:
+    """Return the error of a ``@loaded`` method. If ``call`` is a batch, first note whether it concerns all its calls.
+
+    That is so if the method has no other ``arguments`` than the key of the batch, as for a model that does not exist.
+    """
+    if isinstance(call, _Batch):
+        key = call.members[0].key
+        key_type = key[0] if isinstance(key, tuple) else None  # A method without a key has None.
+        values = cast("tuple[object, ...]", arguments)
+        if all(type(value) is key_type and _exact(value) == key for value in values):
+            call.common_error = error
+    return error
+
+
+class BatchError(Exception):
+    """The handler of a batch has raised an error that may only be true for one call. Callers get ``Internal``."""
+
+
+def _for_all_callers(error: StatusError, method: str) -> Exception:
+    """Return what the calls of a batch fail with, in place of an error that may be about the input of one of them."""
+    if error.status not in _TRUE_FOR_ALL:
+        return BatchError(
+            f"{method} has raised {type(error).__name__} for a whole batch; return it in the list instead"
+        )
+    log.info("a batch of %s has failed: %r", method, error, extra={"method": method})
+    shared = error_for_status(error.status, f"the batch of {method} has failed; the node logs the reason at level INFO")
+    shared.is_passed_on = error.never_ran or error.is_local or error.is_passed_on  # as in `answer_to`
+    return shared
 
 
 def _exact(key: object) -> Hashable:

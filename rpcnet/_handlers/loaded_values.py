@@ -75,7 +75,7 @@ from rpcnet._util.threads import (
 from rpcnet.errors import DeadlineExceeded, ResourceExhausted, StatusError, Unavailable
 from rpcnet.service import ServiceDefinition
 
-from .batcher import while_batch_is_blocked
+from .batcher import noted_for_batch, while_batch_is_blocked
 from .errors import is_or_has
 from .loaded_entries import Entry, Use, choose_to_pause
 from .reloads import Reloads
@@ -544,7 +544,7 @@ class ValueCache:
 def _value_of(entry: Entry) -> Any:
     """Return the value of a settled entry, or raise a copy of the error of its load, which many calls may get."""
     if entry.error is not None:
-        raise copy_of_error(entry.error, entry.traceback)
+        raise noted_for_batch(served_call.get(), entry.key, copy_of_error(entry.error, entry.traceback))
     return entry.value
 
 

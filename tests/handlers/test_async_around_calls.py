@@ -293,7 +293,7 @@ def test_sqlalchemy_commits_a_session_per_call_and_a_failed_commit_fails_the_cal
                 await connection.run_sync(Order.metadata.create_all)
             assert await outcomes(stub.create_two, 1, 2) == [int, int]
             assert await outcomes(stub.create, 1, -1, 3) == [rpcnet.AlreadyExists, rpcnet.OutOfRange, type(None)]
-            assert await outcomes(stub.create_two, 3, 4) == [rpcnet.AlreadyExists] * 2
+            assert await outcomes(stub.create_two, 3, 4) == [rpcnet.Internal] * 2  # Order 4 does not exist.
             assert await stub.numbers() == [1, 2, 3]
         finally:
             await engine.dispose()

@@ -400,3 +400,79 @@ def test_a_batch_does_not_wait_for_more_calls_beyond_the_queue_timeout():
             assert await outcomes(stub, range(2)) == [0, 2]
 
     run(scenario)
+
+
+def raising(error, kind):
+    """Return a service whose handler raises an error for a batch with the number 2, possibly through a block."""
+
+    def check(numbers):
+        if 2 in numbers:
+            raise KeyError(2) if kind == "translated" else error
+        return numbers
+
+    class InBlock(Doubler):
+        @rpcnet.rpc
+        @rpcnet.batched()
+        def double(self, number: list[int], factor: Sequence[int] = (2,)) -> list[int]:
+            return check(number)
+
+        @rpcnet.around_calls
+        def translate(self):
+            try:
+                yield
+            except KeyError:
+                raise error from None
+
+    return doubler(answer=check) if kind == "async" else InBlock()
+
+
+@pytest.mark.parametrize("kind", ["async", "plain", "translated"])
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (rpcnet.NotFound("secret"), rpcnet.Internal),
+        (Refused(2), rpcnet.Internal),
+        (ExceptionGroup("", [rpcnet.PermissionDenied("secret")]), rpcnet.Internal),
+        (rpcnet.ResourceExhausted("secret"), rpcnet.ResourceExhausted),
+    ],
+    ids=repr,
+)
+def test_an_error_that_a_batch_raises_tells_no_caller_about_another_input(error, expected, kind, caplog):
+    async def scenario(cluster):
+        async with serving(cluster, raising(error, kind)) as (_, stub):
+            _, *shared = await outcomes(stub, range(3))
+            assert [type(answer) for answer in shared] == [expected] * 2
+            assert "secret" not in str(shared)
+            [alone] = await outcomes(stub, [2])
+            assert type(alone) is type(getattr(error, "exceptions", [error])[0])
+
+    run(scenario)
+    assert ("return it in the list" in caplog.text) == (expected is rpcnet.Internal)
+    caplog.clear()
+
+
+@pytest.mark.parametrize(("loads", "expected"), [("model", rpcnet.NotFound), ("user", rpcnet.Internal)])
+def test_a_failed_load_reaches_the_callers_of_a_batch_only_if_it_is_about_their_key(loads, expected, caplog):
+    @rpcnet.service
+    class Models:
+        @rpcnet.loaded()
+        async def weights(self, name: str):
+            raise rpcnet.NotFound(f"there is no {name}")
+
+        @rpcnet.rpc(key="model")
+        @rpcnet.batched(max_size=2, max_wait=60)
+        async def predict(self, model: list[str], user: list[str]) -> list[int]:
+            async with self.weights(model[0] if loads == "model" else user[0]):
+                return [0, 0]
+
+    async def call(stub, user):
+        with pytest.raises(expected):
+            await stub.predict("tiny", user)
+
+    async def scenario(cluster):
+        async with serving(cluster, Models()) as (_, stub), trio.open_nursery() as nursery:
+            nursery.start_soon(call, stub, "ada")
+            nursery.start_soon(call, stub, "bob")
+
+    run(scenario)
+    caplog.clear()
