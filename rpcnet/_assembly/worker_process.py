@@ -167,8 +167,9 @@ class _ProcessCallHost(CallHost):
     def call_of(self, call: IncomingCall, handler: Handler) -> ServerCall:
         return _ForwardedCall(self, call, handler)
 
-    def tags_of(self, call: IncomingCall) -> Mapping[str, str]:
-        return header_of(call).peer_tags
+    def tags_of(self, call: IncomingCall) -> Mapping[str, str] | None:
+        header = header_of(call)
+        return header.peer_tags if header.peer_id else None  # The node only sends the id of a member.
 
     def is_periodic(self, call: IncomingCall) -> bool:
         """Return whether a call of a periodic method comes from the node's own schedule, and so may run."""

@@ -75,6 +75,11 @@ _HASHED = struct.Struct("!16sQIBI")
 _PRESENT = (NodeState.ALIVE, NodeState.SUSPECT)
 
 
+UNFETCHED_TAGS: Mapping[str, str] = MappingProxyType({})
+"""The tags in the ``NodeInfo`` of a member whose large tags have not arrived yet. Only their identity tells them from
+the tags of a member that has none."""
+
+
 def _frozen(tags: Mapping[str, str]) -> Mapping[str, str]:
     return tags if isinstance(tags, MappingProxyType) else MappingProxyType(dict(tags))
 
@@ -158,6 +163,7 @@ class MemberRecord:
         """Return the record in its public form; always the same object."""
         if self._info is not None:
             return self._info
+        is_unfetched = self.digest and not (self.tags or self.services)
         info = NodeInfo(
             id=self.id,
             name=self.name,
@@ -165,7 +171,7 @@ class MemberRecord:
             boot_id=self.boot_id,
             incarnation=self.incarnation,
             state=self.state,
-            tags=self.tags,
+            tags=UNFETCHED_TAGS if is_unfetched else self.tags,
             services=self.services,
             meta_version=self.meta_version,
             stall=self.vitals.stall,

@@ -401,6 +401,17 @@ def test_permissions_follow_changes_of_tags() -> None:
     simulate(scenario)
 
 
+def test_a_selector_that_only_excludes_admits_members_without_tags_but_no_outside_client() -> None:
+    async def scenario(three: Three) -> None:
+        async with three.stub(2, 1).open_stream() as values:
+            assert await anext(values) == 1
+        async with rpcnet.connect(three.nodes[1].address, security=three.cluster.security) as connection:
+            with pytest.raises(rpcnet.PermissionDenied, match="is not a member"):
+                await enter(connection.stub(Looking).open_stream())
+
+    simulate(scenario)
+
+
 def test_a_server_without_a_cluster_knows_its_callers_but_no_tags() -> None:
     @rpcnet.service
     class Lone:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from contextlib import nullcontext
 
 import pytest
 import trio
 from _followers import until
 
 import rpcnet
+from rpcnet._tasks import membership
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
 
 LARGE = {"role": "store", "map": "x" * 20_000}
@@ -113,5 +115,34 @@ def test_oversized_tags_are_rejected_with_both_sizes_and_change_nothing() -> Non
         assert one.node.tags == LARGE
         await one.node.update_tags({"more": "z" * 45_000})
         assert len(one.node.tags["more"]) == 45_000
+
+    run(scenario)
+
+
+@rpcnet.service
+class Staff:
+    @rpcnet.rpc(allow="role!=guest")
+    async def export(self) -> None: ...
+
+
+@pytest.mark.parametrize("role", ["guest", "store"])
+def test_a_selector_admits_no_member_before_its_tags_have_arrived(role: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        (server,) = await cluster.start(1, services=lambda _: [Staff()])
+        with monkeypatch.context() as patches:
+            # Requests for large tags fail for now, because they are empty.
+            patches.setattr(membership, "encode_fetch", lambda _: b"")
+            caller = rpcnet.Node(
+                "caller", seeds=[server.node.address], tags={**LARGE, "role": role}, security=cluster.security
+            )
+            async with caller:
+                await until(lambda: server.node.registry.get("caller") is not None)
+                assert not tags(server, "caller")
+                with pytest.raises(rpcnet.PermissionDenied, match="not a member whose tags this node knows"):
+                    await caller.stub(Staff).export()
+                patches.undo()
+                await until(lambda: bool(tags(server, "caller")), within=60)
+                with pytest.raises(rpcnet.PermissionDenied) if role == "guest" else nullcontext():
+                    await caller.stub(Staff).export()
 
     run(scenario)
