@@ -181,7 +181,7 @@ class NodeAssembly(ServerAssembly):
         self.keys = ClusterKeys(self._key_host)
         self._client: ClusterClient | None = None
         self.client_middleware = check_middleware(client_middleware, "client_middleware")
-        self._warn_of_pools_without_middleware()
+        self._check_middleware_of_pools()
         self._seeds = check_seeds(seeds)
         self.tags = dict(checked("tags", {} if tags is None else tags, Mapping))
         if self._given_name is not None:
@@ -192,16 +192,15 @@ class NodeAssembly(ServerAssembly):
         """Why the dashboard could not be served. It is raised later, because the nursery would wrap it in a group."""
         self._snapshot = None if snapshot is None else checked("snapshot", snapshot, str)
 
-    def _warn_of_pools_without_middleware(self) -> None:
-        """Warn if the node has client middleware, which the user may expect to apply in worker processes too."""
+    def _check_middleware_of_pools(self) -> None:
+        """Raise ``ConfigError`` if the calls of worker processes would skip the node's client middleware unasked."""
         if not self.client_middleware:
             return
         for pool in self.pools:
             if pool.client_middleware is None:
-                log.warning(
-                    "Node(client_middleware=) does not apply to the calls that worker processes make; "
-                    'name a list for them, which may be empty: ProcessPool("%s", client_middleware="module:attribute")',
-                    pool.app,
+                raise ConfigError(
+                    "Node(client_middleware=) does not apply to the calls that worker processes make; name the "
+                    f'middleware for them, or pass []: ProcessPool("{pool.app}", client_middleware="module:attribute")'
                 )
 
     def _check_member(self) -> None:

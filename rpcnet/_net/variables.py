@@ -8,6 +8,7 @@ The rules of this file:
   Stray characters in the secret are reported instead.
 * A misspelt variable would silently have no effect. So an unknown variable that begins with ``RPCNET_`` is reported
   once, with the name that was probably meant.
+* A variable that decides who may call is never ignored. If it is misspelt or set too late, the command does not start.
 * Kubernetes and Docker set variables such as ``RPCNET_SERVICE_HOST`` if a service is called ``rpcnet``. These variables
   are not reported.
 """
@@ -17,9 +18,10 @@ from __future__ import annotations
 import logging
 import os
 import re
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 
-from rpcnet._util.text import unquoted
+from rpcnet._util.text import split_words, unquoted
+from rpcnet.errors import ConfigError
 
 log = logging.getLogger("rpcnet.security")
 SECRET_VARIABLE = "RPCNET_SECRET"  # noqa: S105 - the name of the variable
@@ -45,6 +47,13 @@ VARIABLES = (
 )
 """Every variable that the library, the command line, the pytest plugin and the build read."""
 
+OF_ACCESS = ("middleware", "client_middleware", "admins", "ca", "cert", "gossip_keys", "gateway_token")
+"""The settings without which a node or a gateway would admit more callers. Their variables have the same names."""
+
+MIDDLEWARE_VARIABLES = ("RPCNET_MIDDLEWARE", "RPCNET_CLIENT_MIDDLEWARE")
+
+_TYPO_SIMILARITY = 0.85
+"""How similar two names must be for one to count as a misspelling. GATEWAY_URL and GATEWAY_TOKEN are less similar."""
 _PREFIX = "RPCNET_"
 _OURS = re.compile(r"\W*(?:export\s+)?RPCNET_?(\w+)\W*", re.IGNORECASE)
 """Matches a name that looks like one of rpcnet's, also after a byte-order mark, spaces or ``export``."""
@@ -132,12 +141,31 @@ def _is_set_by_platform(name: str) -> bool:
     return True
 
 
-def _closest(name: str) -> str:
-    """Return the known variable that is most similar to a name; an empty string if none is similar."""
+def refuse_misspelt_access(used: Container[str]) -> None:
+    """Raise ``ConfigError`` if a command lacks a variable that decides who may call, because its name is misspelt.
+
+    Args:
+        used: the variables that the command reads.
+    """
+    for name in sorted(os.environ):
+        match = _OURS.fullmatch(name)
+        if match is None or name in VARIABLES or not os.environ[name]:
+            continue
+        meant = _closest(match[1].upper(), _TYPO_SIMILARITY)
+        if meant in used and _decides_access(meant) and not os.environ.get(meant):
+            raise ConfigError(f"{name!r} would leave callers unchecked; rename it to {meant}, or unset it")
+
+
+def _decides_access(variable: str) -> bool:
+    return variable.removeprefix(_PREFIX).lower() in OF_ACCESS
+
+
+def _closest(name: str, similarity: float = 0.6) -> str:
+    """Return the known variable that is most similar to a name; an empty string if none is similar enough."""
     from difflib import get_close_matches  # noqa: PLC0415 - takes longer to import than all else here
 
     known = {variable.removeprefix(_PREFIX): variable for variable in VARIABLES}
-    matches = get_close_matches(name.removeprefix(_PREFIX), known, 1)
+    matches = get_close_matches(name.removeprefix(_PREFIX), known, 1, similarity)
     return known[matches[0]] if matches else ""
 
 
@@ -147,13 +175,37 @@ class ReadVariables:
     def __init__(self, names: Iterable[str]) -> None:
         self._values = {name: read_variable(name) for name in names}
 
-    def warn_of_changes(self, only: Container[str] | None = None) -> None:
-        """Warn about each variable that has been given a new value since; with ``only``, just about those names."""
-        changed = [name for name, value in self._values.items() if read_variable(name) not in (value, None, "")]
-        for name in changed:
-            if only is None or name in only:
-                log.warning(
-                    "%s has no effect, because the application sets it after the command has read its settings; "
-                    "set it earlier, as with 'dotenv run -- rpcnet ...'",
-                    name,
-                )
+    def report_changes(
+        self,
+        middleware: Collection[str] = (),
+        client_middleware: Collection[str] = (),
+        *,
+        only: Container[str] | None = None,
+        warns: bool = True,
+    ) -> None:
+        """Warn about each variable that has been given a new value since.
+
+        Args:
+            middleware: the names of the middleware that runs. A variable that names no other middleware does no harm.
+            client_middleware: the same for outgoing calls.
+            only: the variables to look at; None for all.
+            warns: False to look only for errors.
+
+        Raises:
+            ConfigError: such a variable decides who may call.
+        """
+        running = {"RPCNET_MIDDLEWARE": middleware, "RPCNET_CLIENT_MIDDLEWARE": client_middleware}
+        for name, old_value in self._values.items():
+            value = read_variable(name)
+            if not value or value == old_value or (only is not None and name not in only):
+                continue
+            if name in running and set(split_words(value)) <= set(running[name]):
+                continue
+            problem = (
+                f"{name} has no effect, because the application sets it after the command has read its settings; "
+                "set it earlier, as with 'dotenv run -- rpcnet ...'"
+            )
+            if _decides_access(name):
+                raise ConfigError(problem)
+            if warns:
+                log.warning("%s", problem)

@@ -15,7 +15,6 @@ replace the error of a handler, but cannot suppress it, because the call would t
 from __future__ import annotations
 
 import inspect
-import logging
 import types
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import (
@@ -77,10 +76,10 @@ def around_calls(method: F) -> F:
 
 
 def around_of(service: object, definition: ServiceDefinition) -> AroundCalls:
-    """Return what surrounds the handlers of a service object. Warn if some handlers are not surrounded.
+    """Return what surrounds the handlers of a service object.
 
     Raises:
-        ConfigError: the service has methods with ``@around_calls``, and none of them would ever run.
+        ConfigError: the service has methods with ``@around_calls``, but none of them would run for some handler.
     """
     # Find the names of the marked methods, with those of base classes first. Then look the methods up by name, so that
     # an override is called in place of the method that has the decorator.
@@ -91,7 +90,7 @@ def around_of(service: object, definition: ServiceDefinition) -> AroundCalls:
     async_methods = [method for method in methods if _is_async(method)]
     has_both_sorts = bool(plain_methods and async_methods)
     if methods and not has_both_sorts:
-        _report_skipped_handlers(definition, methods[0].__name__, is_plain=bool(plain_methods))
+        _refuse_skipped_handlers(definition, methods[0].__name__, is_plain=bool(plain_methods))
     # A plain method that is not a generator returns a context manager itself.
     blocks: list[Around] = [
         contextmanager(method) if inspect.isgeneratorfunction(method) else method for method in plain_methods
@@ -100,8 +99,10 @@ def around_of(service: object, definition: ServiceDefinition) -> AroundCalls:
     return AroundCalls(partial(_nested, blocks) if blocks else None, in_task)
 
 
-def _report_skipped_handlers(definition: ServiceDefinition, name: str, *, is_plain: bool) -> None:
-    """Report the handlers that nothing surrounds, in a service whose methods with ``@around_calls`` are of one sort.
+def _refuse_skipped_handlers(definition: ServiceDefinition, name: str, *, is_plain: bool) -> None:
+    """Refuse the handlers that nothing surrounds, in a service whose methods with ``@around_calls`` are of one sort.
+
+    Such a method may check the caller, or begin a transaction. Only its author knows whether a handler can do without.
 
     Args:
         definition: the service.
@@ -109,7 +110,7 @@ def _report_skipped_handlers(definition: ServiceDefinition, name: str, *, is_pla
         is_plain: True if all of these methods are plain, and False if all are async.
 
     Raises:
-        ConfigError: no handler is surrounded. If some handlers are, a warning is logged instead.
+        ConfigError: a handler is not surrounded.
     """
     handlers = (*definition.methods.values(), *definition.periodic.values())
     # Only the handlers that run in a thread count as plain.
@@ -124,12 +125,9 @@ def _report_skipped_handlers(definition: ServiceDefinition, name: str, *, is_pla
     problem = f"{definition.name}: @around_calls only surrounds {surrounded} methods here"
     if len(skipped) == len(handlers):
         raise ConfigError(f"{problem}, and there are none; write {name} as {needed} that yields")
-    logging.getLogger("rpcnet.rpc").warning(
-        "%s, so %s does not run for %s; add %s with @around_calls, which may just yield",
-        problem,
-        name,
-        ", ".join(skipped),
-        needed,
+    raise ConfigError(
+        f"{problem}, so {name} would not run for {', '.join(skipped)}; add {needed} with @around_calls, which may just "
+        "yield"
     )
 
 

@@ -1,4 +1,4 @@
-"""Warns of rpcnet's decorators in places where they have no effect.
+"""Reports rpcnet's decorators in places where they have no effect.
 
 A decorator such as ``@rpc`` or ``@periodic`` leaves a *mark*: an attribute on the function. The mark only has an effect
 if the right code finds it. For example, nothing finds ``@periodic`` on a function outside of a service class, and the
@@ -6,8 +6,10 @@ function would silently never run. So when a node starts to serve an object, it 
 
 It also finds middleware that is defined in a service class, but that was never installed.
 
-These are warnings and not errors, because programs with such mistakes do run. The search uses static lookups
-throughout, so that it does not run the code of proxies and properties.
+A mistake that would go unnoticed is an error: middleware or ``@around_calls`` that never checks a caller, and a
+periodic method that never runs. The other mistakes only get a warning, because each call fails loudly or is right.
+
+The search uses static lookups throughout, so that it does not run the code of proxies and properties.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from collections.abc import Iterator, Sequence
 from types import CodeType, FunctionType, MethodType
 
 from rpcnet._middleware.middleware import HOOK_FUNCTION, NEEDS_ASYNCIO
+from rpcnet.errors import ConfigError
 
 from .decorators import hidden_functions, referents
 from .definitions import ServiceDefinition, service_functions
@@ -35,27 +38,38 @@ _DECORATORS = {
     LOADER: "@loaded",
 }
 """The name of each decorator, by the attribute that it sets."""
+_MIDDLEWARE = "middleware"
+_MUST_RUN = (_MIDDLEWARE, "@around_calls", "@periodic")
+"""The decorators whose functions nobody calls by name, so that no call fails if they have no effect."""
+_Problem = tuple[str, str]
+"""A decorator that has no effect, and a message that names its function and the remedy."""
 
 
-def warn_of_unused_markers(service: object, definition: ServiceDefinition, middleware: Sequence[object]) -> None:
-    """Log a warning for each ineffective decorator in a service's class, in its module, and in the objects it holds.
+def report_unused_markers(service: object, definition: ServiceDefinition, middleware: Sequence[object]) -> None:
+    """Report each ineffective decorator in a service's class, in its module, and in the objects it holds.
 
     Args:
         service: the service object.
         definition: the definition of its class.
         middleware: the middleware that runs around the calls of the service.
+
+    Raises:
+        ConfigError: middleware, or a function with ``@around_calls`` or ``@periodic``, would never run.
     """
-    if not definition.is_builtin:
-        problems = (*_problems_in_class(type(service), definition, middleware), *_problems_outside_class(service))
-        for name, problem in dict(problems).items():  # The dict removes duplicates.
-            log.warning("%s: %s", name, problem)
+    if definition.is_builtin:
+        return
+    problems = (*_problems_in_class(type(service), definition, middleware), *_problems_outside_class(service))
+    for decorator, message in dict.fromkeys(problems):  # The dict removes duplicates.
+        if decorator in _MUST_RUN:
+            raise ConfigError(message)
+        log.warning("%s", message)
 
 
-def _problems_in_class(
-    cls: type, definition: ServiceDefinition, middleware: Sequence[object]
-) -> Iterator[tuple[str, str]]:
-    """Yield the name and the problem of each member of a service class whose decorator has no effect."""
+def _problems_in_class(cls: type, definition: ServiceDefinition, middleware: Sequence[object]) -> Iterator[_Problem]:
+    """Yield the problem of each member of a service class whose decorator has no effect."""
     installed = {id(_function_of(layer)) for layer in middleware}
+    # Middleware is listed by name, so an override that is listed stands for the methods that it overrides too.
+    listed_names = {name for _, name, member in _members(cls) if id(_function_of(_unbound(member))) in installed}
     for base, name, member in _members(cls):
         where = f"{base.__name__}.{name}"
         inner = _unbound(member)
@@ -64,21 +78,26 @@ def _problems_in_class(
         decorator = next(filter(None, map(_decorator_of, layers)), None)  # The first decorator found, or None.
         if _is_middleware(inner):
             # If the class mentions the middleware, it may use it for something else, such as a client of its own.
-            if id(_function_of(inner)) not in installed and not _is_mentioned(name, cls):
-                yield where, "it does not run for the service's calls: list it in middleware=, or use @around_calls"
+            if name not in listed_names and not _is_mentioned(name, cls):
+                remedy = (
+                    "list it in middleware=, or use @around_calls. If it is for other calls, move it out of the class"
+                )
+                yield _MIDDLEWARE, f"{where}: it would not run for the service's calls: {remedy}"
         elif decorator == "@rpc" and name not in definition.methods:
-            yield where, f"@rpc has no effect, because {definition.name} lacks this method: add @service to its class"
+            reason = f"{definition.name} lacks this method"
+            yield decorator, f"{where}: @rpc has no effect, because {reason}: add @service to its class"
         elif decorator == "@batched" and name not in definition.methods:
-            yield where, "@batched has no effect without @rpc above it"
-        elif _is_hidden(decorator, member):
-            yield where, f"{decorator} has no effect below another decorator: put it on top of an ordinary method"
+            yield decorator, f"{where}: @batched has no effect without @rpc above it"
+        elif decorator is not None and _is_hidden(decorator, member):
+            remedy = "put it on top of an ordinary method"
+            yield decorator, f"{where}: {decorator} has no effect below another decorator: {remedy}"
 
 
-def _is_hidden(decorator: str | None, member: object) -> bool:
+def _is_hidden(decorator: str, member: object) -> bool:
     """Return whether ``@loaded`` or ``@around_calls`` is below another decorator, where its mark is not found.
 
     Each test mirrors the code that looks for the mark: ``loaded.py`` accepts any member, and ``around.py`` only a plain
-    function. A hidden ``@periodic`` needs no warning, because ``periodic.py`` raises an error for it.
+    function. A hidden ``@periodic`` is not looked for, because ``periodic.py`` raises an error for it.
     """
     if decorator == "@loaded":
         return not _has(member, LOADER)
@@ -87,8 +106,8 @@ def _is_hidden(decorator: str | None, member: object) -> bool:
     return False
 
 
-def _problems_outside_class(service: object) -> Iterator[tuple[str, str]]:
-    """Yield the name and the problem of each marked function near a service that belongs to no service class."""
+def _problems_outside_class(service: object) -> Iterator[_Problem]:
+    """Yield the problem of each marked function near a service that belongs to no service class."""
     module_globals = getattr(sys.modules.get(type(service).__module__), "__dict__", {})
     module_values = list(module_globals.values())
     classes = [type(service), *(value for value in module_values if issubclass(type(value), type))]
@@ -105,7 +124,12 @@ def _problems_outside_class(service: object) -> Iterator[tuple[str, str]]:
         if not _has(type(held), "__rpcnet_service__"):
             stray += [member for *_, member in _members(type(held)) if _is_marked(member)]
     for function in stray:
-        yield function.__qualname__, f"{_decorator_of(function)} has no effect outside of a class with @service"
+        decorator = str(_decorator_of(function))
+        remedy = "make it a method of the service, or of one of its base classes"
+        yield (
+            decorator,
+            f"{function.__qualname__}: {decorator} has no effect outside of a class with @service: {remedy}",
+        )
 
 
 def _members(cls: type) -> list[tuple[type, str, object]]:

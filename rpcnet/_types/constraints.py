@@ -11,6 +11,7 @@ The rules of this file:
   checks ``Constraint`` objects.
 * The fields of pydantic and msgspec classes are not rewritten, because their own library checks them.
 * pydantic or msgspec does the checking, at the receiver. Neither is imported unless an annotation has constraints.
+* A constraint that cannot be checked, for example because its library is missing, makes the annotation unsupported.
 * A constraint on a union applies to each member except None.
 * A validator may return another value than it got, for example a stripped string. For an argument, the handler gets
   that value, as in FastAPI. Results and the fields of objects are only checked, and arrive as they were sent.
@@ -28,7 +29,6 @@ import functools
 import importlib
 import inspect
 import json
-import logging
 import re
 import types
 import typing
@@ -41,8 +41,10 @@ from .aliases import MAX_NESTING, QUALIFIERS, alias_value, is_alias
 from .fields import Unsupported
 from .models import without_pydantic
 
-logger = logging.getLogger("rpcnet.rpc")
-
+DEPENDS_DOES_NOT_RUN = (
+    "Depends() does not run, so the caller would choose the value. Remove the parameter, and call the dependency in "
+    "the handler or in middleware"
+)
 _PARSERS = frozenset({"BeforeValidator", "PlainValidator"})
 """The validators of pydantic that get the input before pydantic has converted it."""
 _NEEDS_TEXT = re.compile(r"(must be|expected) (a )?str|convert non-string|'str' object cannot be interpreted")
@@ -85,16 +87,15 @@ class _Skip(enum.Enum):
     1. ``NONE`` keeps all constraints. Nearly every annotation needs only this attempt.
     2. ``BESIDE_ANY`` leaves out the constraints in a union with ``Any``, as in ``PositiveInt | Any``. Nothing is lost,
        because ``Any`` accepts every value.
-    3. ``WITH_MODE`` instead leaves out the constraints on the members of a union with ``Field(union_mode=...)``, and
-       logs a warning. 0.12.0 accepts an alias whose constraints are all in such a union, so that alias must
-       not become an error.
+    3. ``WITH_MODE`` instead leaves out the constraints on the members of such a union if it also has
+       ``Field(union_mode=...)``. It differs from the second attempt in that ``field_hints.py`` allows it; see there.
 
     The third attempt drops its constraints by provoking an error of pydantic on purpose:
 
     a. ``_checks`` yields the ``union_mode`` as if it were a check.
     b. ``_Rewriter._each_member`` passes the checks of the union, and so the mode, to each member.
     c. ``_Rewriter._constraint`` asks pydantic to compile the checks of a member. pydantic raises, because the member is
-       not a union. The error is logged, and the member gets no ``Constraint``.
+       not a union. Beside ``Any``, the member then gets no ``Constraint``.
     """
 
     NONE = enum.auto()
@@ -156,7 +157,7 @@ def with_constraints(
 
     Args:
         annotation: the annotation with all its metadata.
-        where: the place, for the log.
+        where: the place, for errors.
         converts: whether a value is replaced by what its validators return.
         default: the default of the parameter or field. It is accepted even if it breaks the constraints, because
             senders cannot always leave it out.
@@ -165,7 +166,7 @@ def with_constraints(
             that attempt.
 
     Raises:
-        Unsupported: an alias is invalid, or has constraints and contains itself.
+        Unsupported: a constraint cannot be checked, or an alias is invalid, or has constraints and contains itself.
     """
 
     def rewritten(skip: _Skip) -> Any | None:
@@ -173,11 +174,14 @@ def with_constraints(
         result = _Rewriter(where, skip, converts=converts).rewrite(annotation, (), ())
         return None if result is None else _union(_or_default(member, default) for member in _members(result))
 
-    # Leave out as few constraints as possible. Only the error of the last attempt is raised.
-    for skip in (_Skip.NONE,) if beside_any else (_Skip.NONE, _Skip.BESIDE_ANY):
-        with contextlib.suppress(Unsupported):
-            return rewritten(skip)
-    return rewritten(_Skip.WITH_MODE)
+    # Leave out as few constraints as possible. Only the error of the first attempt is raised.
+    try:
+        return rewritten(_Skip.NONE)
+    except Unsupported:
+        for skip in (_Skip.WITH_MODE,) if beside_any else (_Skip.BESIDE_ANY, _Skip.WITH_MODE):
+            with contextlib.suppress(Unsupported):
+                return rewritten(skip)
+        raise
 
 
 def _members(annotation: Any) -> Sequence[Any]:
@@ -238,8 +242,8 @@ class _Rewriter:
 
     def __init__(self, where: str, skip: _Skip, *, converts: bool) -> None:
         self._skip = skip
-        self._level = logging.WARNING
-        """The level at which constraints that cannot be checked are logged."""
+        self._may_drop = False
+        """Whether a constraint that cannot be checked is left out, instead of being an error."""
         self._where = where
         self._converts = converts
         self._recursive: list[Any] = []
@@ -256,6 +260,8 @@ class _Rewriter:
         origin = typing.get_origin(annotation)
         arguments = typing.get_args(annotation)
         if origin is Annotated:
+            if self._converts and any(map(is_dependency, arguments[1:])):  # Only arguments are converted.
+                raise Unsupported(DEPENDS_DOES_NOT_RUN)
             return self.rewrite(arguments[0], (*_checks(arguments[1:], self._skip), *checks), aliases)
         if getattr(origin, "_name", None) in QUALIFIERS:  # `Required[...]`, `Final[...]` and the like
             return self.rewrite(arguments[0], checks, aliases)
@@ -296,13 +302,11 @@ class _Rewriter:
         """Rewrite a union, given its members. The checks on the union apply to each member."""
         if self._skip is _Skip.BESIDE_ANY and Any in members and not checks:
             return None  # Drop all constraints inside this union.
-        outer_level = self._level
+        may_drop_outside = self._may_drop
         if self._skip is _Skip.WITH_MODE and Any in members:
-            # In this attempt, `_constraint` logs an error of pydantic for each unchecked member. A union with
-            # `Any` accepts every value anyway, so those messages need not be warnings.
-            self._level = logging.DEBUG
+            self._may_drop = True  # A union with `Any` accepts every value anyway.
         rewritten = [self.rewrite(member, checks, aliases) for member in members]
-        self._level = outer_level
+        self._may_drop = may_drop_outside
         if not any(rewritten):
             return None
 
@@ -312,18 +316,24 @@ class _Rewriter:
             by_type.setdefault(_plain(member), []).append(member)
         for plain, alike in by_type.items():
             # Joining keeps only the outermost constraints of the members, and so loses the inner constraints, as in
-            # `list[PositiveInt] | list[NegativeInt]`. The warning needs all three conditions:
+            # `list[PositiveInt] | list[NegativeInt]`. The error needs all three conditions:
             # 1. There are several members. A single member stays as it is.
             # 2. No member is unconstrained. `list[PositiveInt] | list[int]` accepts every list of integers anyway.
             # 3. Some member has inner constraints. `PositiveInt | NegativeInt` has none to lose.
             without_outermost = {member.__origin__ if constraints_of(member) else member for member in alike}
             if len(alike) > 1 and plain not in alike and without_outermost != {plain}:
-                problem = "its union has members that only differ in the constraints inside them"
-                logger.warning("%s: its constraints are not checked: %s", self._where, problem)
+                raise Unsupported(
+                    f"the constraints of {self._where} cannot be checked, because its union has members that only "
+                    "differ in the constraints inside them; move the union inside, as in list[A | B]"
+                )
         return _union(_either(plain, alike) for plain, alike in by_type.items())
 
     def _constraint(self, kind: Any, checks: tuple[Any, ...]) -> Constraint | None:
-        """Compile the checks for the values of a class; None, with a log message, if they cannot be applied."""
+        """Compile the checks for the values of a class; None if they cannot be applied, and may be left out.
+
+        Raises:
+            Unsupported: they cannot be applied.
+        """
         is_known = (getattr(kind, "__module__", None) or "").partition(".")[0] in _MODULES
         # pydantic cannot check a generic class without its type arguments, such as a bare `Secret`.
         is_known = is_known and not getattr(kind, "__parameters__", ())
@@ -339,8 +349,10 @@ class _Rewriter:
                 steps.append(_pydantic_check(checked_as, pydantic_checks))
         except Exception as error:  # noqa: BLE001 - a missing library, or a constraint that it cannot apply
             # The attempt `_Skip.WITH_MODE` gets here on purpose: pydantic refuses a `union_mode` on a single member.
-            logger.log(self._level, "%s: its constraints are not checked: %s", self._where, error)
-            return None
+            if self._may_drop:
+                return None
+            remedy = "install the library that checks them" if isinstance(error, ImportError) else "correct them"
+            raise Unsupported(f"the constraints of {self._where} cannot be checked ({error}); {remedy}") from None
         converts = self._converts
 
         def apply(value: Any) -> Any:

@@ -58,7 +58,7 @@ def constrained_fields(cls: type, fields: Mapping[str, Field]) -> Mapping[str, F
 def _constraint_changes(hint: Any, where: str, default: Any) -> dict[str, Any]:
     """Return the attributes of a ``Field`` that change because of the constraints in its annotation, by name.
 
-    The result is empty if the annotation has no constraints. ``where`` names the field in log messages.
+    The result is empty if the annotation has no constraints. ``where`` names the field in errors.
     """
     rewrite = functools.partial(with_constraints, hint, where, converts=False, default=default)
     changes: dict[str, Any]

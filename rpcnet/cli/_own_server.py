@@ -28,7 +28,7 @@ import rpcnet
 from rpcnet._assembly.node import NodeAssembly
 from rpcnet._assembly.server import ServerAssembly
 from rpcnet._net.security.identity import files_of, has_other_secret
-from rpcnet._net.variables import SECRET_VARIABLE, cluster_from_environment
+from rpcnet._net.variables import OF_ACCESS, SECRET_VARIABLE, cluster_from_environment
 from rpcnet._services.application import ApplicationConfigError, Server
 
 from ._node_options import NodeOptions, Profile
@@ -47,7 +47,7 @@ def check_own_server(
     """Report each setting of the command that the application's own server does not use.
 
     Raises:
-        ApplicationConfigError: such a setting is on the command line, or is middleware.
+        ApplicationConfigError: such a setting is on the command line, or decides who may call.
     """
     reason = f"{application} is a {type(server).__name__}, whose settings are its own: set it there"
     # The application may also be some other kind of server, whose settings are unknown.
@@ -63,11 +63,15 @@ def check_own_server(
         source = None if name in _OF_THE_COMMAND else source_of(context, name)
         if not source:
             continue
-        if is_on_command_line(context, name) or name == "middleware":
+        is_unused_check = name in OF_ACCESS and not in_effect.get(name)
+        if is_on_command_line(context, name) or is_unused_check:
             raise ApplicationConfigError(f"{source}: {reason}")
         if not in_effect.get(name):
             unused.append(source)
-    unused += [f"{key} in {options.file}" for key in _unused_keys(options.file, assembly)]
+    for key in _unused_keys(options.file, assembly):
+        if key in OF_ACCESS:
+            raise ApplicationConfigError(f"{key} in {options.file}: {reason}")
+        unused.append(f"{key} in {options.file}")
     if assembly is not None and has_other_secret(assembly._security):
         unused.insert(0, SECRET_VARIABLE)
     for source in unused:

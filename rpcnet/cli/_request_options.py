@@ -15,7 +15,7 @@ import typer
 from rpcnet._util.text import split_words
 from rpcnet.errors import ConfigError
 
-from ._unused import source_of, warn_unused
+from ._unused import source_of
 
 
 def items_of(texts: Iterable[str] | None) -> tuple[str, ...]:
@@ -27,10 +27,10 @@ def check_middleware_sources(context: typer.Context) -> None:
     """Check that no middleware is dropped unnoticed, because middleware may be what authenticates callers.
 
     An option replaces the whole list from the environment variable or the settings file, and the variable replaces the
-    list from the file. Each middleware that is lost in this way gets a warning.
+    list from the file.
 
     Raises:
-        ConfigError: a name is empty, as happens with an unset variable of the shell.
+        ConfigError: middleware would be lost in this way; or a name is empty, as with an unset shell variable.
     """
     for name in ("middleware", "client_middleware"):
         in_effect = context.params.get(name) or ()
@@ -43,7 +43,10 @@ def check_middleware_sources(context: typer.Context) -> None:
         from_file = (context.default_map or {}).get(name, ())  # `default_map` has the values of the settings file.
         for middleware in items_of([from_variable, *from_file]):
             if middleware not in items_of(in_effect):
-                warn_unused(f"the middleware {middleware}", f"{source} replaces the whole list")
+                raise ConfigError(
+                    f"the middleware {middleware} would not run, because {source} replaces the whole list; "
+                    "add it to that list, or remove it where it is set"
+                )
 
 
 @attrs.frozen

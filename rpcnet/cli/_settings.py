@@ -47,6 +47,7 @@ import typer
 import rpcnet
 from rpcnet._net.addresses import check_setting
 from rpcnet._net.seeds.seeds import check_seed
+from rpcnet._net.variables import OF_ACCESS
 from rpcnet._util.text import decode_text
 
 from ._options import split_seeds
@@ -91,7 +92,7 @@ def read_file(context: typer.Context, path: Path | None) -> Path | None:
     runs_application = any(parameter.name == "application" for parameter in context.command.params)
     if not runs_application:
         file.refuse_any(*_OF_RUN, "arguments")
-    file.warn_of_misplaced_settings()
+    file.report_misplaced_settings()
     if "seeds" in file.settings:
         options["seeds"] = file.seeds()
     if "tags" in file.settings:
@@ -228,11 +229,14 @@ class _File:
             if name in self.settings:
                 self._refuse(f"{name} is only for 'rpcnet run'", name)
 
-    def warn_of_misplaced_settings(self) -> None:
-        """Warn of settings that have ended up in ``[tags]`` or ``[arguments]``, which accept any name.
+    def report_misplaced_settings(self) -> None:
+        """Report settings that have ended up in ``[tags]`` or ``[arguments]``, which accept any name.
 
         This happens when a user appends ``log_level = "debug"`` to a file, because in TOML that line belongs to the
-        last table. A user who really wants such a tag can write the key in quotes, which avoids the warning.
+        last table. A user who really wants such a tag can write the key in quotes, which avoids the report.
+
+        Raises:
+            ConfigError: the setting decides who may call. Other settings only get a warning.
         """
         places = _places()
         # Among the tags, the name of any setting is suspicious. Among the arguments, only a few names are: a name such
@@ -243,6 +247,8 @@ class _File:
                 name = _normalized(key)
                 if name in names:
                     reason = f'it is one of the [{table}]; move it {places[name]}, or write "{key}" to keep it there'
+                    if name in OF_ACCESS:
+                        self._refuse(f"the setting {key} has no effect, because {reason}", table, key)
                     warn_unused(f"{self._path}: {self._line(table, key)}the setting {key}", reason)
 
     def _bare_keys_below(self, table: str) -> list[str]:

@@ -21,7 +21,14 @@ from typing import Any
 
 import typer
 
-from rpcnet._net.variables import ALIASES, OF_EVERY_PROCESS, SECRET_VARIABLE, VARIABLES
+from rpcnet._net.variables import (
+    ALIASES,
+    MIDDLEWARE_VARIABLES,
+    OF_EVERY_PROCESS,
+    SECRET_VARIABLE,
+    VARIABLES,
+    refuse_misspelt_access,
+)
 
 
 def warn_unused(setting: str, reason: str) -> None:
@@ -56,11 +63,15 @@ def warn_of_other_variables(context: typer.Context, *, reads: Collection[str] = 
         context: the command.
         reads: the variables that the command uses although it has no option for them. A node passes ``RPCNET_NODE``
             here, because its health probes need that variable.
+
+    Raises:
+        ConfigError: a variable that decides who may call is misspelt.
     """
     options = {parameter.name: parameter for parameter in context.command.params}
     used = {*reads, *OF_EVERY_PROCESS}  # The library itself reads the latter variables, in any process.
     for option in options.values():
         used.update(_variables_of(option))
+    refuse_misspelt_access(used)
     for variable in (*VARIABLES, *ALIASES):  # These are all `RPCNET_*` variables that exist.
         if not os.environ.get(variable) or variable in used:
             continue
@@ -86,8 +97,9 @@ def variables_read(context: typer.Context, *, for_workers: bool = False) -> list
     """Return the environment variables that the user's application must not set, because that would be too late.
 
     The command reads its options before it imports the application. So if the application sets ``RPCNET_BIND``, as
-    ``load_dotenv()`` may do, that has no effect. The caller watches the returned variables, and warns if one changes.
-    Variables that an option on the command line overrides anyway are left out.
+    ``load_dotenv()`` may do, that has no effect. The caller watches the returned variables, and reports each change.
+    Variables that an option on the command line overrides anyway are left out, except those of middleware, which an
+    option must not drop.
 
     Args:
         context: the command.
@@ -96,8 +108,8 @@ def variables_read(context: typer.Context, *, for_workers: bool = False) -> list
     """
     names = []
     for option in context.command.params:
-        if not is_on_command_line(context, str(option.name)):
-            names += _variables_of(option)
+        is_overridden = is_on_command_line(context, str(option.name))
+        names += [name for name in _variables_of(option) if not is_overridden or name in MIDDLEWARE_VARIABLES]
     uses_secret = source_of(context, "cert") is None
     if not uses_secret:
         return names

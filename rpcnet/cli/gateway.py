@@ -199,7 +199,8 @@ def gateway(
             middleware = _middleware(options)
     else:
         middleware = _middleware(options)
-    watched.warn_of_changes()  # The gateway has read these variables already, so a change has come too late.
+    # The gateway has read these variables already, so a change has come too late.
+    watched.report_changes(client_middleware=items_of(options.client_middleware))
 
     _start_logs(options)
     _make_room_for_connections(options.max_connections)

@@ -39,7 +39,7 @@ import typer
 
 import rpcnet
 from rpcnet._json.app_arguments import converted_arguments
-from rpcnet._net.variables import ReadVariables
+from rpcnet._net.variables import MIDDLEWARE_VARIABLES, ReadVariables
 from rpcnet._processes.exit_limit import exit_limit
 from rpcnet._services.application import (
     ApplicationConfigError,
@@ -229,9 +229,9 @@ async def _serve(
     if isinstance(created, list):
         # `make_application` returns a list for anything but a server. It has services and pools, which need a node.
         middleware_lists = [] if has_workers else _middleware_for(context, application, created, requests)
-        watched.warn_of_changes()
+        watched.report_changes(requests.middleware, requests.client_middleware)
         # A variable that the application sets in a worker process never reaches this node. So each pool gets the names
-        # of the node's variables, and its workers warn if importing the application changes one of them.
+        # of the node's variables, and its workers report if importing the application changes one of them.
         for pool in created:
             if isinstance(pool, rpcnet.ProcessPool):
                 pool._read_variables = variables_read(context, for_workers=True)  # noqa: SLF001 - private only for users
@@ -242,8 +242,8 @@ async def _serve(
         # The application is a node or a server with settings of its own.
         check_own_server(context, options, requests, application, created)
         # The application may have read the other variables itself, and passed them to its server. But middleware may
-        # be what authenticates callers, so a late setting of it is always reported.
-        watched.warn_of_changes(only=["RPCNET_MIDDLEWARE"])
+        # be what authenticates callers, so a late setting of it is always an error.
+        watched.report_changes(only=MIDDLEWARE_VARIABLES)
         server = created
     # `run_until_signal` has applied --log-level. So if the level differs now, the application has set another.
     if options.log_level is not None and logging.getLevelName(logging.root.level) != options.log_level.name:

@@ -343,7 +343,8 @@ def test_every_field_of_the_config_takes_effect_or_is_named(observe):
     for key, value in keys_of_config():
         seen, complained = observe("run", in_file(f"{key} = {value}"))
         assert (seen != without, complained) == (True, "rpcnet: stopped\n"), key
-        assert f"{key} in case.toml has no effect" in observe(f"run {__name__}:own_node", "--config=case.toml")[1]
+        report = f"{key} in case.toml: " if key == "admins" else f"{key} in case.toml has no effect"  # an error
+        assert report in observe(f"run {__name__}:own_node", "--config=case.toml")[1]
 
 
 @pytest.mark.slow

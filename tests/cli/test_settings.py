@@ -130,12 +130,12 @@ def test_names_of_settings_may_have_dashes_and_capitals(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("table", "line", "place"),
     [
-        ("tags", 'middleware = "shop:authenticate"', "above the first table"),
+        ("tags", 'log_level = "debug"', "above the first table"),
         (" Tags.topology ", "  Access-Log=true", "above the first table"),
         ("tags", "rpc.max_threads = 1", "above the first table"),
         ("tags", "max_threads = 1", "below [rpc]"),
         ("tags", '"name" = "a tag"\n[rpc]\nmax_threads = 1', None),
-        ("arguments", 'middleware = "shop:authenticate"', "above the first table"),
+        ("arguments", "tracebacks = false", "above the first table"),
         ("arguments", "workers = 2", None),
     ],
 )

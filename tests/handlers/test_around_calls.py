@@ -89,6 +89,10 @@ class Shop(Base):
     @rpcnet.rpc
     async def in_task(self) -> None: ...
 
+    @rpcnet.around_calls
+    async def nothing_around_tasks(self):
+        yield
+
 
 async def call(stub, shape, number):
     pending = getattr(stub, shape)([number] if shape in ("upload", "chat") else number)

@@ -89,6 +89,10 @@ class Shop(Base):
     @rpcnet.rpc
     def in_thread(self) -> None: ...
 
+    @rpcnet.around_calls
+    def nothing_around_threads(self):
+        yield
+
 
 def run(library, cls, scenario, middleware=()):
     """Serve a class in a program of Trio or asyncio, and pass its object and its stub to a function."""

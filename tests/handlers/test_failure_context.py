@@ -77,9 +77,17 @@ class InPlainBlock(Failing):
         with identified(rpcnet.current_call()):
             yield
 
+    @rpcnet.around_calls
+    async def nothing_around_tasks(self):
+        yield
+
 
 @rpcnet.service(asyncio=True)
 class InAsyncBlock(Failing):
+    @rpcnet.around_calls
+    def nothing_around_threads(self):
+        yield
+
     @rpcnet.around_calls
     async def identify(self):
         with identified(rpcnet.current_call()):

@@ -38,6 +38,21 @@ def warnings_of(caplog, monkeypatch):
     return start
 
 
+@pytest.fixture
+def report_of(warnings_of):
+    """Returns the only error or warning, and checks that the mistakes that no call would reveal are errors."""
+
+    def start(rest):
+        if not any(word in rest for word in ("hook", "middleware", "around_calls", "periodic")):
+            [warning] = warnings_of(rest)
+            return warning
+        with pytest.raises(rpcnet.ConfigError) as refusal:
+            warnings_of(rest)
+        return str(refusal.value)
+
+    return start
+
+
 @pytest.mark.parametrize(
     ("decorators", "method", "advice"),
     [
@@ -55,10 +70,10 @@ def warnings_of(caplog, monkeypatch):
         ],
     ],
 )
-def test_a_method_whose_decorator_has_no_effect_is_named(warnings_of, decorators, method, advice):
-    [warning] = warnings_of("".join(f"    @{each};" for each in decorators.split()) + f"    {method}")
-    assert warning.startswith("Payroll.check: ")
-    assert advice in warning
+def test_a_method_whose_decorator_has_no_effect_is_named(report_of, decorators, method, advice):
+    report = report_of("".join(f"    @{each};" for each in decorators.split()) + f"    {method}")
+    assert report.startswith("Payroll.check: ")
+    assert advice in report
 
 
 @pytest.mark.parametrize("decorator", ["around_calls", "rpc", "periodic(every=1)", "loaded()"])
@@ -69,16 +84,16 @@ def test_a_method_whose_decorator_has_no_effect_is_named(warnings_of, decorators
         "    def __init__(self): self.guard = Guard();class Guard:;    @{};    def check(self): ...",
     ],
 )
-def test_a_decorator_beside_the_service_is_named(warnings_of, decorator, place):
-    [warning] = warnings_of(place.format(decorator))
-    assert f"check: @{decorator.partition('(')[0]} has no effect outside" in warning
+def test_a_decorator_beside_the_service_is_named(report_of, decorator, place):
+    report = report_of(place.format(decorator))
+    assert f"check: @{decorator.partition('(')[0]} has no effect outside" in report
 
 
 @pytest.mark.parametrize(("kind", "skipped"), [("async def", "salaries"), ("def", "pay")])
-def test_the_handlers_that_around_calls_leaves_out_are_named(warnings_of, kind, skipped):
+def test_the_handlers_that_around_calls_leaves_out_are_named(report_of, kind, skipped):
     periodic = "    @periodic(every=1);    async def pay(self): ...;"
-    [warning] = warnings_of(f"{periodic}    @around_calls;    {kind} check(self): yield")
-    assert f"check does not run for {skipped};" in warning
+    report = report_of(f"{periodic}    @around_calls;    {kind} check(self): yield")
+    assert f"check would not run for {skipped};" in report
 
 
 def test_decorators_that_have_an_effect_are_not_reported(warnings_of):
@@ -97,6 +112,13 @@ def test_decorators_that_have_an_effect_are_not_reported(warnings_of):
 def shared(self): yield
 Payroll.shared = shared
 """
+    assert not warnings_of(program, lambda service: [service.check])
+
+
+def test_a_listed_hook_stands_for_the_hook_that_it_overrides(warnings_of):
+    program = (
+        "    @hook;    def check(self, call): ...;class Payroll(Payroll):;    @hook;    def check(self, call): ..."
+    )
     assert not warnings_of(program, lambda service: [service.check])
 
 

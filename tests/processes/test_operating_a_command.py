@@ -276,7 +276,6 @@ async def test_a_debugger_can_use_the_terminal_under_reload(signs):
 LOADS_VARIABLES = """
 import os
 os.environ.update(
-    RPCNET_MIDDLEWARE="shop:authenticate",
     RPCNET_SEEDS="127.0.0.1:1",
     RPCNET_CLUSTER="shops",
     RPCNET_SECRET=os.urandom(24).hex(),
@@ -292,9 +291,9 @@ def own_node():
 @pytest.mark.parametrize(
     ("words", "late"),
     [
-        ("shop:Shop --name=till", ["MIDDLEWARE", "SEEDS"]),
-        ("shop:Shop --name=till --workers=2", ["CLUSTER", "MIDDLEWARE", "SECRET", "SEEDS"]),
-        ("shop:own_node", ["MIDDLEWARE"]),
+        ("shop:Shop --name=till", ["SEEDS"]),
+        ("shop:Shop --name=till --workers=2", ["CLUSTER", "SECRET", "SEEDS"]),
+        ("shop:own_node", []),
     ],
 )
 async def test_only_the_variables_that_the_application_sets_in_vain_are_named(words, late, tmp_path):
@@ -305,6 +304,23 @@ async def test_only_the_variables_that_the_application_sets_in_vain_are_named(wo
         process.terminate()
         assert await process.wait() == 0
         assert sorted(re.findall(r"RPCNET_(\w+) has no effect.*dotenv run", output())) == late
+
+
+LOADS_MIDDLEWARE = """
+os.environ["RPCNET_MIDDLEWARE"] = "shop:authenticate"
+passes = rpcnet.hook(lambda call: None)
+"""
+
+
+@pytest.mark.parametrize(
+    "words", ["shop:Shop", "shop:Shop --middleware=shop:passes", "shop:Shop --workers=2", "shop:own_node"]
+)
+async def test_middleware_that_the_application_sets_too_late_stops_the_start(words, tmp_path):
+    (tmp_path / "shop.py").write_text(SHOP + LOADS_VARIABLES + LOADS_MIDDLEWARE, "utf-8")
+    async with command(*RUN, *words.split(), directory=tmp_path) as (process, output):
+        assert await process.wait() == 2
+        await until(lambda: "RPCNET_MIDDLEWARE has no effect" in output())
+        assert "ready:" not in output()
 
 
 LEAVES_THREADS = """

@@ -228,18 +228,51 @@ def test_an_alias_that_contains_itself_cannot_have_constraints() -> None:
         declared(Nested)
 
 
-def test_a_constraint_that_cannot_be_checked_is_logged(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("is_field", [False, True])
+def test_a_constraint_whose_library_is_missing_is_refused(is_field: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    annotation: Any = Annotated[int, annotated_types.Gt(0)]
     monkeypatch.setitem(sys.modules, "pydantic", None)
-    assert arrives(declared(Annotated[int, annotated_types.Gt(0)]), 0) == 0
-    assert "S.method: parameter 'p': its constraints are not checked: " in caplog.text
+    with pytest.raises(ConfigError, match=r"parameter 'p'.*cannot be checked.*install the library"):
+        declared(dataclasses.make_dataclass("Order", [("pieces", annotation)]) if is_field else annotation)
 
 
-def test_a_dependency_of_fastapi_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    declared(Annotated[str, fastapi.Depends(str)])
-    declared(str, fastapi.Depends(str))
-    assert caplog.text.count("S.method: parameter 'p': Depends() does not run, and the caller chooses") == 2
+def test_a_constraint_that_its_library_cannot_apply_is_refused() -> None:
+    with pytest.raises(ConfigError, match=r"(?s)cannot be checked.*look-around"):
+        declared(Annotated[str, Field(pattern="^(?!admin)")])
+
+
+User = TypeAliasType("User", Annotated[str, fastapi.Security(str)])
+
+
+@pytest.mark.parametrize(
+    "parameter",
+    [(Annotated[str, fastapi.Depends(str)],), (str, fastapi.Depends(str)), (User,), (User | None, None)],
+    ids=["annotated", "default", "alias", "optional"],
+)
+def test_a_dependency_of_fastapi_is_refused(parameter: tuple[Any, ...]) -> None:
+    with pytest.raises(ConfigError, match=r"parameter 'p'.*Depends\(\) does not run"):
+        declared(*parameter)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "default", "problem"),
+    [
+        (PositiveInt, 1, "write them in Contract"),
+        (int, Field(1, ge=1), "write them in"),
+        (int, fastapi.Depends(int), "Depends"),
+    ],
+)
+def test_a_check_that_only_the_implementation_has_is_refused(annotation: Any, default: Any, problem: str) -> None:
+    @service
+    class Contract:
+        @rpc
+        async def buy(self, size: PositiveInt, pieces: int = 1) -> None: ...
+
+    async def buy(self: object, size: Any, pieces: Any = default) -> None: ...
+
+    buy.__annotations__ = {"size": PositiveInt, "pieces": annotation}
+    with pytest.raises(ConfigError, match=f"parameter 'pieces'.*{problem}"):
+        definition_of(type("Shop", (Contract,), {"buy": buy}))
 
 
 @pytest.mark.slow
@@ -275,18 +308,18 @@ def test_a_union_with_any_has_no_constraints() -> None:
 Ordered = TypeAliasType("Ordered", 'Annotated[PositiveInt | list[Ordered], Field(union_mode="left_to_right")]')
 
 
-def test_a_recursive_alias_with_a_union_mode_only_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    assert arrives(declared(Ordered), [[1]]) == [[1]]
-    assert "its constraints are not checked" in caplog.text
-
-
-@pytest.mark.parametrize(("alias", "is_delegated"), [(Content, True), (Ordered, False)])
-def test_a_dataclass_with_such_an_alias_keeps_its_released_encoding_in_a_model(alias: Any, is_delegated: bool) -> None:
-    model = pydantic.create_model("Outer", inner=(dataclasses.make_dataclass("Inner", [("value", alias)]), ...))
-    assert (fields_of(describe(model))["inner"].delegate is not None) == is_delegated
+def test_a_recursive_alias_with_a_union_mode_cannot_have_constraints_either() -> None:
+    with pytest.raises(ConfigError, match="an alias that contains itself"):
+        declared(Ordered)
 
 
 Loose = TypeAliasType("Loose", 'Annotated[PositiveInt | list[Loose] | Any, Field(union_mode="left_to_right")]')
+
+
+@pytest.mark.parametrize(("alias", "is_delegated"), [(Content, True), (Loose, False)])
+def test_a_dataclass_with_such_an_alias_keeps_its_released_encoding_in_a_model(alias: Any, is_delegated: bool) -> None:
+    model = pydantic.create_model("Outer", inner=(dataclasses.make_dataclass("Inner", [("value", alias)]), ...))
+    assert (fields_of(describe(model))["inner"].delegate is not None) == is_delegated
 
 
 def test_such_an_alias_with_any_needs_no_warning(caplog: pytest.LogCaptureFixture) -> None:

@@ -36,6 +36,7 @@ from rpcnet._core.schemas.schema import describe_method, describe_service
 from rpcnet._types.annotation_cache import forget_annotations
 from rpcnet._types.annotations import check_annotation
 from rpcnet._types.constraints import with_constraints
+from rpcnet._types.fields import Unsupported
 from rpcnet.errors import ConfigError, InvalidArgument
 from rpcnet.service import Kind, definition_of, implementation_of, rpc, service
 from rpcnet.testing import check_service
@@ -158,12 +159,11 @@ def checked(annotation: Any) -> Any:
     return with_constraints(annotation, "here", converts=True, default=None) or annotation
 
 
-def test_constraints_that_a_union_cannot_check_are_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_constraints_that_a_union_cannot_check_are_refused() -> None:
     checked(pydantic.PositiveInt | pydantic.NegativeInt)
     checked(list[pydantic.PositiveInt] | list[int])
-    assert not caplog.messages
-    checked(list[pydantic.PositiveInt] | list[pydantic.NegativeInt])
-    assert "here: its constraints are not checked" in caplog.text
+    with pytest.raises(Unsupported, match="the constraints of here cannot be checked"):
+        checked(list[pydantic.PositiveInt] | list[pydantic.NegativeInt])
 
 
 def test_name_email_needs_its_package_when_the_service_is_declared(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -208,9 +208,9 @@ def test_hooks_can_be_pickled():
     assert list(map(repr, pickle.loads(pickle.dumps(hooks)))) == [f"<rpcnet hook {name}>" for name in names]
 
 
-def test_a_node_warns_that_its_client_middleware_skips_worker_processes(caplog):
+def test_a_node_refuses_client_middleware_that_would_skip_worker_processes():
     rpcnet.Node(services=[rpcnet.ProcessPool("shop:Orders")])
     rpcnet.Node(services=[rpcnet.ProcessPool("shop:Orders", client_middleware="shop:sign")], client_middleware=[passes])
-    assert caplog.messages == []
-    rpcnet.Node(services=[rpcnet.ProcessPool("shop:Orders")], client_middleware=[passes])
-    assert 'ProcessPool("shop:Orders", client_middleware=' in caplog.text
+    rpcnet.Node(services=[rpcnet.ProcessPool("shop:Orders", client_middleware=[])], client_middleware=[passes])
+    with pytest.raises(rpcnet.ConfigError, match=r'ProcessPool\("shop:Orders", client_middleware='):
+        rpcnet.Node(services=[rpcnet.ProcessPool("shop:Orders")], client_middleware=[passes])

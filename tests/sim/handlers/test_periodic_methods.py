@@ -290,6 +290,10 @@ def test_a_run_is_a_call_with_middleware_metrics_and_a_log(kind, caplog):
 def test_around_calls_surrounds_a_run_although_no_other_method_is_plain():
     class Surrounded(WithoutJob):
         @rpcnet.around_calls
+        async def nothing_around_tasks(self):
+            yield
+
+        @rpcnet.around_calls
         def connection(self):
             self.runs.append("open")
             yield
