@@ -130,6 +130,8 @@ def _why_not_mirrored(project: Project, entry: str, name: str) -> str:
     """Return why an entry of ``mirror=``, whose absolute path is ``name``, is invalid; empty if it is valid."""
     if not entry or name == "/":
         return "is not a path in the project"
+    if is_within(os.path.realpath(os.path.expanduser("~")), [os.path.realpath(name)]):
+        return "contains your home directory, with its keys; list what the tasks need, as in mirror=['data']"
     if not is_within(name, project.roots):
         return f"is outside the project, {' and '.join(project.roots)}; run the script in a directory that contains it"
     for parent in parents_of(name):

@@ -167,6 +167,16 @@ def test_a_wrong_entry_is_refused(here, entry, problem):
         selection.find_project([entry], ["*.tmp"])
 
 
+@pytest.mark.parametrize(("entry", "home"), [(".", "."), (".", "data"), ("link", "../home")])
+def test_the_home_directory_is_not_mirrored(here, monkeypatch, entry, home):
+    (here / home).mkdir(exist_ok=True)
+    (here / "link").symlink_to(home)
+    monkeypatch.setenv("HOME", str(here / home))
+    with pytest.raises(rpcnet.ConfigError, match="contains your home directory"):
+        selection.find_project([entry], [])
+    assert selection.find_project(["data/in"], []).mirrored == [str(here / "data/in")]
+
+
 def test_the_project_reaches_above_a_notebook_and_may_be_named_through_a_link(here, monkeypatch):
     (here / "notebooks").mkdir()
     (link := here.with_name("link")).symlink_to(here)
