@@ -33,7 +33,7 @@ class Jobs:
         return self
 
     def __exit__(self, *error):
-        print("left", end="")
+        print("left", end="", file=sys.stderr)
 
     @rpcnet.rpc
     def run(self, expression: str, data: bytes = b"") -> str:
@@ -65,7 +65,7 @@ def here():
 
 
 def wait_for(path):
-    print("waiting", flush=True)
+    print("waiting", file=sys.stderr, flush=True)
     while not os.path.exists(path):
         time.sleep(0.02)
     return here()

@@ -151,18 +151,36 @@ def test_frames_survive_any_split_and_text_is_never_a_frame(frames, cuts, has_no
 
 
 def test_output_keeps_its_colours_but_cannot_command_the_terminal(capsys):
-    output = Output("m1", "stdout")
+    output = Output("m1", "stderr")
     for (
         byte
     ) in "\x1b[1;31mred\x1b[0m\t\x1b[2A\x1b[6na\x1b]52;c;eA==\x07b\x1b]0;title\x1b\\c\b\x9b\x1b\x1b[A[2J\n".encode():
         output.write(bytes([byte]))
-    assert capsys.readouterr().out == "[m1] \x1b[1;31mred\x1b[0m\tabc[2J\n"
+    assert capsys.readouterr().err == "[m1] \x1b[1;31mred\x1b[0m\tabc[2J\n"
 
 
 def test_output_is_shown_in_whole_lines_of_limited_length(capsys):
-    output = Output("m1", "stdout")
+    output = Output("m1", "stderr")
     for piece in (b"a\xc3", b"\xa9\r", b"\n10%\r20%", b"\r\xff\n\nrest"):
         output.write(piece)
-    assert capsys.readouterr().out == "[m1] a\xe9\r\n[m1] 10%\r[m1] 20%\r[m1] \ufffd\n[m1] \n"
+    assert capsys.readouterr().err == "[m1] a\xe9\r\n[m1] 10%\r[m1] 20%\r[m1] \ufffd\n[m1] \n"
     output.write(b"x" * 70_000)
-    assert capsys.readouterr().out == f"[m1] rest{'x' * 70_000}\n"
+    assert capsys.readouterr().err == f"[m1] rest{'x' * 70_000}\n"
+
+
+def test_output_for_a_file_keeps_its_bytes_and_whole_lines(capsysbinary):
+    first, second = Output("m1", "stdout"), Output("m2", "stdout")
+    long_row = b"7," * 100_000
+    first.write(b"\xff\x1b[2J\r\n" + long_row)
+    second.write(b"3,9\n")
+    first.write(b"\nrest")
+    first.flush()
+    assert capsysbinary.readouterr().out == b"\xff\x1b[2J\r\n3,9\n" + long_row + b"\nrest"
+    first.write(bytes(17 << 20))
+    assert len(capsysbinary.readouterr().out) == 17 << 20
+
+
+def test_output_for_a_terminal_names_its_host(capsys, monkeypatch):
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    Output("m1", "stdout").write(b"a\x1b[2J\n")
+    assert capsys.readouterr().out == "[m1] a\n"
