@@ -82,7 +82,7 @@ from .roster import NAME_TAG, Entry, HostState, Roster
 from .selection import checked_paths, find_project
 from .session import HostLost, Session
 from .tunnel import TunnelPort
-from .variables import Variables, named_in_program
+from .variables import Variables, hash_seed, named_in_program
 
 if TYPE_CHECKING:
     from .mirror.rounds import Mirror
@@ -127,13 +127,6 @@ def make_plan(
     installation = _installation(install, is_needed=is_remote)
     project = find_project((), exclude) if mirror is None else mirror.project
     code = collect_code(paths, project)
-    if code.modules_of_home and not project.exclude and is_remote:
-        log.warning(
-            "the hosts get the modules of the whole home directory, such as %r (%d in all); give the script a "
-            "directory of its own, or leave out other projects with exclude=",
-            code.modules_of_home[0],
-            len(code.modules_of_home),
-        )
     return Plan(
         hosts=named,
         roster=roster,
@@ -155,6 +148,7 @@ def make_plan(
         imported=frozenset(packages.imported_names()),
         chosen_packages=packages.names_in(() if installation is None else installation.added),
         named_variables=named_in_program(own_module_files()) if is_remote else [],
+        hash_seed=hash_seed(),
         needs_same_python=needs_same_python,
     )
 

@@ -4,12 +4,15 @@ A *host* is another machine on which the program starts workers. The program's o
 the standard library and the installed packages, which together are called the *environment* here.
 
 A *root* is an entry of ``sys.path`` that does not belong to the environment. For the script ``/work/app/main.py``, the
-root is ``/work/app``. The archive gets all modules below it, such as ``/work/app/models/net.py``, because the program
-may import them later. Each file usually has its absolute path in the archive, and the host adds its copy of each root
+root is ``/work/app``. If the script imports ``models``, the archive gets ``/work/app/models/net.py`` and all other
+modules of that package. Each file usually has its absolute path in the archive, and the host adds its copy of each root
 to ``sys.path``.
 
 The rules of this file:
 
+* A top-level module or package is only copied if it is loaded, or if an import statement in the copied code names it.
+  Any other file beside the script may contain passwords, and the user may not trust the host.
+* A package is copied whole, because it may search its own directory for plugins.
 * Editable installs are copied too, and so are modules that were imported from outside all roots.
 * Hidden files and virtual environments are left out, even if they were imported. So is rpcnet, which a host has or
   installs.
@@ -21,11 +24,12 @@ import contextlib
 import glob
 import importlib.util
 import os
+import re
 import sys
 import sysconfig
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec
+from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec, PathFinder
 from pathlib import Path
 
 import attrs
@@ -35,8 +39,9 @@ from rpcnet.errors import ConfigError
 
 from .distributions import distributions, holds_packages
 from .keeper.copies import pack
-from .packages import editable_modules
-from .project import ENVIRONMENT_MARKS, Project, is_within
+from .packages import editable_modules, imports_in
+from .project import ENVIRONMENT_MARKS, Project
+from .variables import notebook_cells
 
 MAX_BYTES = 64 << 20
 MAX_FILES = 20_000
@@ -47,6 +52,8 @@ _LOOSE = "/_modules"
 """The root in the archive for a package whose directory has another name, as some editable installs arrange."""
 _METADATA = "/_metadata"
 """The root in the archive for the metadata of the copied projects, in which they look up their versions and plugins."""
+_ENTRY_POINT = re.compile(r"=\s*(\w+)")
+"""Finds the top-level module in a line of ``entry_points.txt``, such as ``csv = shop.formats:Csv``."""
 
 
 @attrs.frozen
@@ -60,8 +67,6 @@ class Code:
     """The other roots, which come after the standard library."""
     renamed: dict[str, str] = attrs.field(factory=dict)
     """The packages that have another path in the archive: the path on disk of each, by its path in the archive."""
-    modules_of_home: list[str] = attrs.field(factory=list)
-    """The files that were only found because the whole home directory was searched."""
     has_data: bool = False
     """Whether ``include`` has added other files than modules."""
 
@@ -78,13 +83,11 @@ def collect_code(include: Iterable[str | os.PathLike[str]], project: Project | N
     searched = list(filter(_is_visible, first + later))
     editable = editable_modules()  # the top-level names of the packages that were installed in editable mode
     for root in searched:
-        files.add_modules(root, str(root))
-    # This must come before further files are added, because it is only about the modules below the roots.
-    of_home = _modules_of_home(files.paths.values(), searched)
+        files.add(root, str(root))  # This only adds a root that is a file: a zip archive.
 
-    # Add the modules to which no root leads, each with a new root.
-    for name, location in _modules_elsewhere(searched, editable):
-        if location.name.partition(".")[0] == name:
+    # Add the loaded modules and the editable installs. A module to which no root leads gets a new root.
+    for name, location in _loaded_or_installed(editable):
+        if location.parent in searched or location.name.partition(".")[0] == name:
             root = location.parent
             in_archive = location
         else:
@@ -97,7 +100,8 @@ def collect_code(include: Iterable[str | os.PathLike[str]], project: Project | N
         # host could not install such a package by itself.
         if name in editable or _is_visible(location):
             files.add_modules(location, str(in_archive))
-        later.append(root)
+        if root not in searched:
+            later.append(root)
     for path in filter(_is_visible, own_module_files()):  # whatever the search has missed
         files.add(path, str(path))
 
@@ -107,13 +111,14 @@ def collect_code(include: Iterable[str | os.PathLike[str]], project: Project | N
         files.add(path, str(path))
     has_data = any(not name.endswith((*_SUFFIXES, ".pyc")) for name in files.paths.keys() - modules)
     metadata = dict(_metadata_files())
+    _add_imported(files, searched, _named_by_metadata(metadata.values()))
     if metadata:
         later.append(Path(_METADATA))
     try:
         archive = pack(files.paths | metadata)
     except OSError as error:
         raise ConfigError(f"cannot copy {error.filename} to the hosts: {error.strerror}") from None
-    return Code(archive, list(map(str, first)), list(map(str, dict.fromkeys(later))), renamed, of_home, has_data)
+    return Code(archive, list(map(str, first)), list(map(str, dict.fromkeys(later))), renamed, has_data)
 
 
 def _metadata_files() -> Iterator[tuple[str, Path]]:
@@ -125,20 +130,55 @@ def _metadata_files() -> Iterator[tuple[str, Path]]:
                     yield f"{_METADATA[1:]}/{project.path.name}/{name}", project.path / name
 
 
-def _modules_of_home(modules: Iterable[Path], roots: list[Path]) -> list[str]:
-    """Return the modules that were only found because the whole home directory is below a root.
+def _named_by_metadata(metadata: Iterable[Path]) -> set[str]:
+    """Return the top-level modules that installed code may load from the copied projects, as plugins or by name."""
+    names = {project.name.replace("-", "_") for project in distributions().values() if project.is_copied}
+    for path in metadata:
+        if path.name == "entry_points.txt":
+            names.update(_ENTRY_POINT.findall(_text_of(path)))
+    return names
 
-    These are probably the user's other projects: the modules in directories from which the program has imported
-    nothing.
-    """
-    home = os.path.realpath(os.path.expanduser("~"))  # noqa: PTH111 - Path would raise for an unknown user
-    wide = [root for root in roots if is_within(home, [os.path.realpath(root)])]  # the roots that contain the home
-    if not wide:
-        return []
-    directories = [*roots, *(path.parent for path in own_module_files())]
-    used = {str(directory) for directory in directories if directory not in wide}
-    # A module counts as the program's own if it lies directly in a wide root, or below a directory that is in use.
-    return [str(path) for path in modules if path.parent not in wide and not is_within(str(path), used)]
+
+def _add_imported(files: _Files, roots: list[Path], wanted: set[str]) -> None:
+    """Add the modules of the roots that are ``wanted``, or that the program may import later, directly or not."""
+    # The candidates are the top-level names of the roots that have not been added yet.
+    entries = [entry for root in roots for entry in _entries(root)]
+    candidates = {entry.name.partition(".")[0] for entry in entries if not files.covers(Path(entry))}
+    path = [os.path.abspath(str(entry)) for entry in sys.path]  # noqa: PTH100 - as in `_absolute`
+    sources = notebook_cells()
+    unread = set(own_module_files())
+    read = set[Path]()
+    while candidates:
+        unread.update(file for file in files.paths.values() if file.suffix == ".py" and file not in read)
+        sources += [_text_of(file) for file in unread if not file.name.endswith(tuple(EXTENSION_SUFFIXES))]
+        read |= unread
+        wanted = wanted.union(*(_imports_among(candidates, source) for source in sources)) & candidates
+        if not wanted:
+            return
+        for name in sorted(wanted):
+            # Python's own search decides, because an installed package may hide a file or a directory of that name.
+            for location in _locations(PathFinder.find_spec(name, path)):
+                if location.parent in roots:
+                    files.add_modules(location, str(location))
+        candidates -= wanted
+        sources = []
+        unread = set()
+
+
+def _imports_among(candidates: set[str], source: str) -> set[str]:
+    """Return the candidates that some source code imports."""
+    # Parsing is slow. So it is skipped unless a candidate appears in a line with the word "import".
+    lines = source.replace("\\\n", " ").splitlines()
+    words = re.findall(r"\w+", " ".join(line for line in lines if "import" in line))
+    if candidates.isdisjoint(words):
+        return set()
+    return candidates.intersection(imports_in(source))
+
+
+def _text_of(path: Path) -> str:
+    with contextlib.suppress(OSError):
+        return path.read_text(encoding="utf-8-sig", errors="replace")
+    return ""
 
 
 def own_module_files() -> list[Path]:
@@ -159,6 +199,12 @@ class _Files:
         self._sizes = Counter[Path]()
         """Bytes by directory, for the error message."""
         self._size = 0
+        self._searched: set[Path] = set()
+        """The modules and packages at which :meth:`add_modules` has begun a search."""
+
+    def covers(self, path: Path) -> bool:
+        """Return whether a top-level module or package has been added already."""
+        return path in self._searched
 
     def add(self, path: Path, name: str) -> None:
         """Add a file under a path in the archive, unless it is excluded. Raise ``ConfigError`` above the limits."""
@@ -184,6 +230,8 @@ class _Files:
             above: the real paths of the directories that the search has entered, which reveal a loop of links.
             barren: how many of its parents in a row have no module.
         """
+        if not above:
+            self._searched.add(path)
         if not os.path.isdir(path):  # noqa: PTH112 - Path raises if it has no permission
             if os.access(path, os.R_OK):
                 self.add(path, name)
@@ -282,21 +330,24 @@ def _own_specs() -> Iterator[ModuleSpec]:
                 yield spec
 
 
-def _modules_elsewhere(roots: list[Path], editable: list[str]) -> Iterator[tuple[str, Path]]:
-    """Yield the names and the locations of the top-level modules and packages to which no root leads."""
+def _loaded_or_installed(editable: list[str]) -> Iterator[tuple[str, Path]]:
+    """Yield the names and the locations of the program's top-level modules that are loaded, or are in ``editable``."""
     names = [spec.name.partition(".")[0] for spec in _own_specs()] + editable
     environment = _environment()
     for name in dict.fromkeys(names):
         with contextlib.suppress(ImportError, ValueError):
-            spec = importlib.util.find_spec(name)
-            if spec is None:
-                continue
-            paths = spec.submodule_search_locations  # a package has these, and a module has only its file
-            if not paths:
-                paths = [str(spec.origin)] if spec.has_location else []
-            for location in (_absolute(str(path)) for path in paths):
-                if location.parent not in roots and not f"{location}{os.sep}".startswith(environment):
+            for location in _locations(importlib.util.find_spec(name)):
+                if not f"{location}{os.sep}".startswith(environment):
                     yield name, location
+
+
+def _locations(spec: ModuleSpec | None) -> list[Path]:
+    """Return the directories of a package, or the file of a module."""
+    if spec is None:
+        return []
+    if spec.submodule_search_locations:
+        return [_absolute(str(path)) for path in spec.submodule_search_locations]
+    return [_absolute(str(spec.origin))] if spec.has_location else []
 
 
 def _included(include: Iterable[str | os.PathLike[str]]) -> Iterator[Path]:

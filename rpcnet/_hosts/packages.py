@@ -125,10 +125,28 @@ def _package_files(package: Path) -> dict[str, Path]:
 
 
 def _named_in(path: Path) -> Iterator[str]:
-    """Yield the top-level modules that the ``import`` statements of a file name."""
-    with contextlib.suppress(OSError, SyntaxError, ValueError):
-        for node in ast.walk(ast.parse(path.read_bytes())):
+    """Yield the top-level modules that a file imports."""
+    with contextlib.suppress(OSError):
+        yield from imports_in(path.read_bytes())
+
+
+def imports_in(source: str | bytes) -> Iterator[str]:
+    """Yield the top-level modules that source code names in an ``import`` statement, or in ``import_module``."""
+    with contextlib.suppress(SyntaxError, ValueError):
+        for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.Import):
                 yield from (alias.name.partition(".")[0] for alias in node.names)
             elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
                 yield node.module.partition(".")[0]
+            elif isinstance(node, ast.Call):
+                yield from _imported_by(node)
+
+
+def _imported_by(call: ast.Call) -> Iterator[str]:
+    """Yield the top-level module of a call such as ``importlib.import_module("shop.prices")``."""
+    match call:
+        case ast.Call(
+            func=ast.Name(id="import_module" | "__import__") | ast.Attribute(attr="import_module"),
+            args=[ast.Constant(value=str(name)), *_],
+        ):
+            yield name.partition(".")[0]

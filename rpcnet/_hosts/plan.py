@@ -88,6 +88,8 @@ class Plan:
     """The packages whose versions ``install=[...]`` has set."""
     named_variables: list[str]
     """The environment variables of the script that its code names."""
+    hash_seed: str
+    """The ``PYTHONHASHSEED`` of all worker processes."""
     needs_same_python: bool
     """Whether the hosts get bytecode, which belongs to one minor version."""
 

@@ -316,6 +316,7 @@ class Session:
             places=list(self._touched),
             mirror=mirror,
             variables=plan.named_variables,
+            hash_seed=plan.hash_seed,
             is_local=is_local(self._host),
             is_activated=launcher.is_activated(),
         )

@@ -22,6 +22,7 @@ _READ = re.compile(r"""\b(?:environ(?:\.\w+)?|getenv)[\[(]\s*["'](\w+)["']""")
 """Finds ``environ["NAME"]``, ``environ.get("NAME")`` and ``getenv("NAME")`` in source code."""
 _TESTED = re.compile(r"""["'](\w+)["'] (?:not )?in (?:os\.)?environ\b""")
 """Finds ``"NAME" in os.environ``."""
+_RANDOM_HASH_SEED = str(int.from_bytes(os.urandom(4)))
 
 
 class Variables:
@@ -70,14 +71,28 @@ def _text(name: str, value: object) -> str:
     raise ConfigError(f"env[{name!r}]: must be a str or a path, or a list of 1 to {MAX_WORKERS} of those")
 
 
+def hash_seed() -> str:
+    """Return the ``PYTHONHASHSEED`` of all hosts, which is the script's own if it has set a number.
+
+    With one seed, all workers hash a string alike and iterate over a set in the same order, as in a forked pool.
+    """
+    chosen = os.environ.get("PYTHONHASHSEED", "")
+    return chosen if chosen.isdecimal() else _RANDOM_HASH_SEED
+
+
+def notebook_cells() -> list[str]:
+    """Return the source code of the cells that IPython has run so far."""
+    cells = getattr(sys.modules.get("__main__"), "_ih", None)
+    return list(map(str, cells)) if isinstance(cells, list) else []
+
+
 def named_in_program(own_files: Iterable[Path]) -> list[str]:
     """Return the names of this process's environment variables that the program's source code mentions.
 
     This searches the given files and the cells of a notebook, so that the script can warn if a host lacks such a
     variable.
     """
-    cells = getattr(sys.modules.get("__main__"), "_ih", None)  # IPython's history
-    texts = list(map(str, cells)) if isinstance(cells, list) else []
+    texts = notebook_cells()
     for path in own_files:
         if path.suffix != ".so":
             with contextlib.suppress(OSError):

@@ -67,43 +67,86 @@ def copied(tmp_path, monkeypatch):
     return collect
 
 
-def test_all_modules_are_copied_but_no_data_hidden_file_or_environment(tmp_path, copied):
+@pytest.fixture
+def script(tmp_path, monkeypatch):
+    """Return a function that makes some source code the running script ``project/main.py``."""
+
+    def run(source, name="project/main.py"):
+        write(tmp_path, name, text=source)
+        monkeypatch.setattr(code, "running_script", lambda: types.SimpleNamespace(path=tmp_path / name))
+
+    return run
+
+
+def test_a_package_is_copied_whole_but_without_data_hidden_files_or_environments(tmp_path, copied, script):
     modules = ["project/a.py", "project/p/__init__.py", "project/p/q/b.py", "project/src/p/c.py", "library/d.py"]
-    write(tmp_path, *modules, "site-packages/e.py", "project/data.csv", "project/.env", "project/.git/hook.py")
-    write(tmp_path / "project", ".hidden.py", "venv/pyvenv.cfg", "venv/f.py", "old copy/a.py", "data/raw/x/g.py")
-    (tmp_path / "project" / "p" / "loop").symlink_to(tmp_path / "project")
-    (tmp_path / "project" / "broken.py").symlink_to("nowhere")
-    os.mkfifo(tmp_path / "project" / "pipe.py")
-    assert copied() == set(modules)
+    write(tmp_path, *modules, "site-packages/e.py")
+    write(tmp_path / "project/p", "data.csv", ".env", ".git/hook.py", ".hidden.py", "venv/pyvenv.cfg", "venv/f.py")
+    write(tmp_path / "project/p", "old copy/a.py", "data/raw/x/g.py")
+    (tmp_path / "project/p/loop").symlink_to(tmp_path / "project/p")
+    (tmp_path / "project/p/broken.py").symlink_to("nowhere")
+    os.mkfifo(tmp_path / "project/p/pipe.py")
+    script("import a, p, src.p.c, d, e")
+    assert copied() == {"project/main.py", *modules}
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "def task():\n    import os, \\\n        first",
+        "try:\n    from first import (\n        name)\nexcept ImportError: ...",
+        "importlib.import_module('first.part')",
+        "\ufeff__import__('first')",
+    ],
+)
+def test_only_modules_that_an_import_can_reach_are_copied(tmp_path, copied, script, source):
+    write(tmp_path, "project/first/plugin.py", text="from . import passwords\nimport second")
+    write(tmp_path, "library/second.py", text="'import passwords'\nimport first, third  # import passwords")
+    write(tmp_path, "project/third.py", "project/passwords.py", "project/tests/keys.py", "library/third.py")
+    write(tmp_path, "project/json/hidden_by_the_standard_library.py")
+    script(f"{source}\nimport json")
+    assert copied() == {"project/main.py", "project/first/plugin.py", "library/second.py", "project/third.py"}
+
+
+def test_loaded_modules_included_modules_and_notebook_cells_lead_to_their_imports(tmp_path, copied, monkeypatch):
+    sources = {"loaded/__init__.py": "", "loaded/lazy.py": "import a", "tool.py": "import b", "a.py": "", "b.py": ""}
+    for name, text in (sources | {"c.py": "", "passwords.py": ""}).items():
+        write(tmp_path / "project", name, text=text)
+    spec = importlib.util.spec_from_file_location("loaded", tmp_path / "project/loaded/__init__.py")
+    code.sys.modules["loaded"] = importlib.util.module_from_spec(spec)
+    monkeypatch.setitem(sys.modules, "loaded", code.sys.modules["loaded"])
+    monkeypatch.setattr(sys.modules["__main__"], "_ih", ["", "import (", "def task():\n    import c"], raising=False)
+    assert copied("tool.py") == {f"project/{name}" for name in [*sources, "c.py"]}
 
 
 def test_an_imported_module_in_a_hidden_directory_is_only_copied_if_it_is_named(tmp_path, copied, monkeypatch):
     hidden = ["project/.private/on_path.py", ".config/elsewhere.py"]
-    write(tmp_path, "project/a.py", *hidden)
+    write(tmp_path, *hidden)
     code.sys.path.insert(0, str(tmp_path / "project" / ".private"))
     for path in (tmp_path / name for name in hidden):
         module = importlib.util.module_from_spec(importlib.util.spec_from_file_location(path.stem, path))
         code.sys.modules[path.stem] = module
         monkeypatch.setitem(sys.modules, path.stem, module)
-    assert copied() == {"project/a.py"}
-    assert copied(".private", "../.config/elsewhere.py") == {"project/a.py", *hidden}
+    assert copied() == set()
+    assert copied(".private", "../.config/elsewhere.py") == set(hidden)
     places = code.collect_code([])
     assert {str((tmp_path / name).parent) for name in hidden} <= {*places.first_roots, *places.later_roots}
 
 
-def test_a_project_may_itself_be_in_a_hidden_directory(tmp_path, copied, monkeypatch):
+def test_a_project_may_itself_be_in_a_hidden_directory(tmp_path, copied, script):
     visible = [".trees/shop/.run.py", ".trees/shop/a.py", ".trees/library/b.py"]
     write(tmp_path, *visible, ".trees/shop/.private/c.py")
-    monkeypatch.setattr(code, "running_script", lambda: types.SimpleNamespace(path=tmp_path / visible[0]))
+    script("import a, b, c", visible[0])
     code.sys.path[:0] = [str(tmp_path / ".trees" / name) for name in ("shop", "library", "shop/.private")]
     assert copied() == set(visible)
 
 
-def test_a_hidden_link_to_the_project_hides_nothing(tmp_path, copied):
+def test_a_hidden_link_to_the_project_hides_nothing(tmp_path, copied, script):
+    script("import a")
     write(tmp_path, "project/my-library/a.py")
     (tmp_path / ".current").symlink_to("project")
     code.sys.path.append(str(tmp_path / ".current" / "my-library"))
-    assert copied() == {".current/my-library/a.py"}
+    assert copied() == {"project/main.py", ".current/my-library/a.py"}
 
 
 def test_an_editable_install_is_copied_from_a_hidden_directory(tmp_path, copied, monkeypatch):
@@ -133,9 +176,10 @@ def test_include_adds_files_directories_and_patterns(tmp_path, copied):
         copied("*.yaml")
 
 
-def test_exclude_overrides_the_search_and_include(tmp_path, copied):
-    wanted = ["project/a.py", "project/p/tests/b.py", "project/sql/c.sql"]
+def test_exclude_overrides_the_search_and_include(tmp_path, copied, script):
+    wanted = ["project/main.py", "project/p/tests/b.py", "project/sql/c.sql"]
     write(tmp_path, *wanted, "project/tests/d.py", "project/sql/secret.sql", "library/secret.py")
+    script("import p, tests, secret")
     assert copied("sql", exclude=["/tests/", "secret.*"]) == set(wanted)
 
 

@@ -83,7 +83,7 @@ def test_hosts_run_the_code_of_the_start_and_leave_nothing(script, project, temp
     (stale / "prices.py").write_text("PRICE = 1")
     noisy = ["sh", "-c", 'printf "Welcome\\377"; echo mail >&2; exec "$0"']
     far = f"Host('far', command={noisy}, directory={str(stale.parent)!r}, tags={{'gpu': 'yes'}})"
-    settings = f"hosts=['localhost', {far}], arguments={{'factor': 7}}, include=['*.txt']"
+    settings = f"hosts=['localhost', {far}], arguments={{'factor': 7}}, include=['*.txt', 'late']"
     assert script(f"start({settings})") == {"far": "alive", "localhost": "alive"}
     (project / "late" / "prices.py").write_text("PRICE = 2")
 
@@ -104,7 +104,7 @@ def test_hosts_run_the_code_of_the_start_and_leave_nothing(script, project, temp
     pids = script.on("far", FAMILY) + script.on("localhost", FAMILY)
     assert script.end() == 0
 
-    assert {"[far] h\xe9llo", "[far] left", "[localhost] left"} <= set(script.lines)
+    assert {"h\xe9llo", "[far] left", "[localhost] left"} <= set(script.lines)
     assert script.wait_for_line("careful").startswith("[far] ")
     assert not any("Welcome" in line or "mail" in line for line in script.lines)
     assert (stale.parent / "result").read_text() == "1"
@@ -260,7 +260,7 @@ def test_a_suspension_does_not_count_towards_timeouts(script, project):
 def test_a_batch_survives_a_suspension_that_outlasts_the_leases_of_its_hosts(script):
     script(f"start(hosts={TWO})")
     run = "__import__('functools').partial(cluster.stub(Jobs).run, data=os.urandom(2_000_000))"
-    job = "[len(data), print('working', flush=True), time.sleep(0.1)][0]"
+    job = "[len(data), print('working', file=sys.stderr), time.sleep(0.1)][0]"
     script.send(f"list(scatter({run}, [{job!r}] * 60).__enter__())")
     script.wait_for_line("] working", 6)
     with suspended(script, 70):

@@ -219,17 +219,38 @@ def test_what_a_mirror_cannot_cover_is_explained(run):
 
 
 @slow
-def test_a_script_in_the_home_warns_unless_it_excludes(run, project):
-    (project / "other").mkdir()
-    (project / "other" / "private.py").touch()
+def test_a_script_in_the_home_sends_only_what_it_imports_and_a_missing_module_names_include(run, project):
+    write(project, {"other/private.py": "", "plugins/one.py": ""})
     program = """
-        for exclude, found in (([], 1), (["other/"], 0)):
-            with ClusterExecutor(1, hosts=[apart("a")], exclude=exclude) as pool:
-                assert len(list(OUTSIDE.glob("rpcnet-*/**/private.py"))) == found
-                pool.submit(Path("out").write_text, "this stays in a chosen directory").result()
+        import importlib
+
+        def plugins():
+            import pkgutil, plugins
+            return [module.name for module in pkgutil.iter_modules(plugins.__path__)]
+
+        with ClusterExecutor(1, hosts=[far("m1")]) as pool:
+            assert {path.name for path in OUTSIDE.glob("rpcnet-*/**/*.py")} == {"script.py", "one.py"}
+            assert pool.submit(plugins).result() == ["one"]
+            assert "include=" in pool.submit(importlib.import_module, "settings").exception().__notes__[-1]
     """
-    [warning] = run(program, HOME=str(project)).splitlines()
-    assert ("other/private.py" in warning, "exclude=" in warning) == (True, True)
+    assert run(program, HOME=str(project)) == ""
+
+
+@slow
+def test_all_hosts_hash_alike_and_their_output_reaches_a_file_unchanged(run, project):
+    run("""
+        def work(_):
+            meet("work")
+            os.write(1, b"\\xff,\\x1b[2J\\n")
+            return here(), hash("word")
+
+        os.dup2(os.open("rows", os.O_WRONLY | os.O_CREAT), 1)
+        os.environ["PYTHONHASHSEED"] = "random"
+        with ClusterExecutor(1, hosts=["localhost", Host("b", command=["env", "PYTHONHASHSEED=1"])]) as pool:
+            hashes = dict(pool.map(work, "ab"))
+        assert hashes["localhost"] == hashes["b"]
+    """)
+    assert (project / "rows").read_bytes() == b"\xff,\x1b[2J\n" * 2
 
 
 @slow

@@ -97,6 +97,8 @@ class Settings(NamedTuple):
     """The fields of :class:`MirrorSettings`; None without ``mirror=``."""
     variables: list[str]
     """Names of environment variables. The keeper reports which of them are not set on the host."""
+    hash_seed: str
+    """The ``PYTHONHASHSEED`` that all hosts of the script share."""
     is_local: bool
     """Whether the host is the script's machine, so that it already has the script's own ``PATH``."""
     is_activated: bool
@@ -263,6 +265,8 @@ class Keeper:
         self._send(Kind.DIRECTORY, os.fsencode(directory))
         tree = "" if settings.mirror is None else self._open_mirror(settings, shared, python, directory)
         self._send(Kind.STEP, Step.START.name)
+        # The workers inherit the seed. As one of their own variables, it would keep them from using the fork server.
+        os.environ["PYTHONHASHSEED"] = settings.hash_seed
         # The node reads two pickles: the script's settings, and where the project's files are on this host. `shared`
         # has the script's directories that the host has too, and `tree` is the directory with the mirror's copies.
         node, report = self._start_node(python, directory, settings.node + pickle.dumps((shared, tree)))

@@ -108,7 +108,7 @@ class Stage(enum.Enum):
     PICKLING_RESULT = "the task has run, but its result cannot be pickled"
 
 
-INSTALL = "to get a package that a host lacks, name it in install=[...]; install=True misses later imports"
+INSTALL = "name a package that a host lacks in install=[...], and the file of a module of your own in include=[...]"
 """The note for a ``ModuleNotFoundError`` on another host."""
 LOADING = (Stage.LOADING_INITIALIZER, Stage.LOADING_FUNCTION, Stage.LOADING_ARGUMENTS)
 
