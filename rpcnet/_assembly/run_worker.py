@@ -36,7 +36,7 @@ import traceback
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 if __name__ == "__main__":
     gc.disable()  # The collector would slow down these imports, and find nothing to free.
@@ -73,6 +73,7 @@ from rpcnet._util.default_log import start_default_log
 from rpcnet._util.fork_signals import handle_except_in_forks
 from rpcnet._util.hidden import Hidden
 from rpcnet._util.logs import configure_logs
+from rpcnet._util.lost_work import watch_lost_work
 from rpcnet._util.terminal import detach_closed_terminal
 from rpcnet._util.trio_internals import keep_forever
 from rpcnet.errors import ConfigError
@@ -109,10 +110,13 @@ def main(arguments: Sequence[str]) -> int:
     # Serve. If a signal handler of the application calls `sys.exit`, that exit is postponed until the end.
     services: list[object] = []
     signal_exit = SignalExit()
+    has_lost_work = watch_lost_work()
     # `_run_application` fills `services`. `release` then frees these objects, so that they close their files.
     code = _run_application(app, settings, sock, other_descriptors, services, signal_exit=signal_exit)
     release(services)
-    signal_exit.raise_if_requested()
+    if has_lost_work():
+        code = 1
+    signal_exit.raise_if_requested(has_failed=code != 0)
     return code
 
 
@@ -171,8 +175,7 @@ def _run_application(
         # loop runs code of the application too: middleware, or asyncio services.
         has_middleware = settings["middleware"] or settings["client_middleware"]
         if wants_main_thread(application) and not (has_middleware or needs_asyncio_loop(application, ())):
-            # The lambda ends the process if the loop is over, but an abandoned handler still occupies the main thread.
-            homes.run_loop_aside(run_loop, lambda outcome: exit_without_main_thread(_exit_code_of(outcome, sock)))
+            homes.run_loop_aside(run_loop, partial(_cut_off_main_thread, sock, is_executor=is_executor))
         else:
             run_loop()
     except Exception as error:  # noqa: BLE001 - from the application
@@ -181,13 +184,14 @@ def _run_application(
     return 0
 
 
-def _exit_code_of(outcome: Outcome[None], sock: ProcessSocket) -> int:
-    """Return the exit code for the outcome of the event loop, and report a failure to the node."""
-    if not isinstance(outcome, Error):
-        return 0
-    with suppress(OSError):
-        _report_failure(outcome.error, sock)
-    return 1
+def _cut_off_main_thread(sock: ProcessSocket, outcome: Outcome[None], *, is_executor: bool) -> NoReturn:
+    """End the process, whose event loop is over while an abandoned handler still occupies the main thread."""
+    if isinstance(outcome, Error):
+        with suppress(OSError):
+            _report_failure(outcome.error, sock)
+        exit_without_main_thread(1)
+    # The user of an executor has cancelled the task, and knows that. An exit code of 1 would be logged as a crash.
+    exit_without_main_thread(0 if is_executor else 1)
 
 
 def _report_failure(error: BaseException, sock: ProcessSocket) -> None:

@@ -38,7 +38,7 @@ The rules of this file:
 * While the service objects are being entered, the port only answers health checks, so that a slow start does not look
   like a dead process.
 * A shutdown has one ``drain_timeout`` in total. Running calls use it first. The service objects get the rest for
-  leaving, but at least ``CLEANUP_TIMEOUT``.
+  leaving, but at least ``CLEANUP_TIMEOUT``. After a signal, ``rpcnet run`` lifts their limit.
 * A server that is killed in a simulation skips steps 5 to 7, and gives the service objects no time for leaving.
 """
 
@@ -63,7 +63,7 @@ from rpcnet._handlers.access_log import log_call
 from rpcnet._handlers.call_listing import CallListing, list_calls
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.periodic_calls import PeriodicCalls
-from rpcnet._handlers.service_lifetimes import ServiceLifetimes
+from rpcnet._handlers.service_lifetimes import Manager, ServiceLifetimes
 from rpcnet._middleware.middleware import Middleware
 from rpcnet._net.addresses import check_setting
 from rpcnet._net.endpoint import Endpoint, Role
@@ -224,6 +224,8 @@ class ServerAssembly:
 
         self.is_killed = False
         """Whether to skip the goodbye, as if the process were killed; for simulations."""
+        self.waits_for_services = False
+        """Whether the service objects may take any time to exit, because whoever stops the process can kill it."""
         self.is_command = False
         """Whether ``rpcnet run`` or ``rpcnet agent`` runs the server, instead of a program of the user."""
         self._lifetime: AbstractAsyncContextManager[None] | None = None
@@ -423,7 +425,10 @@ class ServerAssembly:
         self.endpoint.reserve_connections(_CONNECTIONS_PER_PROCESS * self._processes.n_processes)
         # This context manager keeps the worker processes running. It is entered before the service objects.
         pools_manager = self._processes.running(self.name, self.config, self.endpoint.draining, self._for_processes())
-        return ServiceLifetimes(self._services, self.table, [pools_manager])
+        # The worker processes of an executor have no service that could be saving data when they exit.
+        is_executor = all(pool._is_executor for pool in self.pools)  # noqa: SLF001 - private only for users
+        name = "" if is_executor else "the worker processes"
+        return ServiceLifetimes(self._services, self.table, [Manager(pools_manager, name)])
 
     def _list_code(self, *, also_earlier: bool = False) -> dict[int, Code]:
         """Return the versions of the code in this process and in its worker processes, by digest.
@@ -519,11 +524,12 @@ class ServerAssembly:
 
     def _exit_timeout(self) -> float:
         """Return the seconds that the service objects have for leaving."""
-        total = 0.0 if self.is_killed else self.config.drain_timeout
+        if self.is_killed:
+            return 0.0
+        if self.waits_for_services:
+            return math.inf
         used_by_calls = self._drain_seconds or 0.0
-        remaining = total - used_by_calls
-        guaranteed = min(total, CLEANUP_TIMEOUT)
-        return max(remaining, guaranteed)
+        return max(self.config.drain_timeout - used_by_calls, CLEANUP_TIMEOUT)
 
     async def _supervise(
         self,

@@ -203,7 +203,9 @@ class WorkerProcessAssembly:
         self._homes = homes
         self._name = settings["name"]
         self._exit_timeout: float = settings["drain_timeout"]
-        """Seconds that the service objects have for leaving."""
+        """Seconds that the service objects have for leaving, unless ``Message.STOP`` says otherwise."""
+        self._reports_leaving = False
+        """Whether the node wants to know when this process begins and ends to leave its services."""
         config = RpcConfig(**settings["rpc"])
         self._config = config
         self._client_middleware = homes.in_main_thread(lambda: import_middleware(settings["client_middleware"]))
@@ -279,8 +281,14 @@ class WorkerProcessAssembly:
                     await self._server.run(inspection, parts, count_calls)
                 nursery.cancel_scope.cancel()
             await self._send_metrics()  # The final values.
+            self._report_leaving(is_leaving=True)
+        self._report_leaving(is_leaving=False)
         if self._crash is not None:
             raise self._crash
+
+    def _report_leaving(self, *, is_leaving: bool) -> None:
+        if self._reports_leaving:
+            self._socket.tell(Message.STOP, is_leaving)
 
     def _describe(self, service: object) -> Described:
         """Return the description of a service for the node, with the *place* of each method: task, thread or batch."""
@@ -310,6 +318,9 @@ class WorkerProcessAssembly:
         elif message is Message.METRICS:
             self._metrics_wanted.release()
         else:  # Message.STOP
+            if argument is not None:
+                self._exit_timeout = argument
+                self._reports_leaving = True
             self._serving.cancel()
 
     def _drain(self, argument: Any) -> None:

@@ -8,7 +8,9 @@ The rules of this file:
 * All services are entered and left in one task, so that they may keep nurseries and cancel scopes open in between. They
   are entered in their order, and left in reverse.
 * They are left only after the node has waited for its running calls, announced that it leaves the cluster, and
-  cancelled the remaining handlers. Leaving has a time limit, and nothing else cancels it.
+  cancelled the remaining handlers. Leaving may have a time limit, and nothing else cancels it.
+* A service that is cancelled at that limit may not have saved its data. That crashes the node, so that its program does
+  not report success.
 * If the start of the node is cancelled, only the service that is being entered is cancelled. The services before it
   keep their tasks and their asyncio loop, and are left as usual.
 * An error while entering is raised as the error of the start, without a group. A later error, from a nursery of a
@@ -18,10 +20,10 @@ The rules of this file:
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from typing import Any, cast
+from functools import partial
+from typing import Any, NamedTuple, cast
 
 import trio
 from trio.lowlevel import current_task, enable_ki_protection
@@ -30,6 +32,7 @@ from rpcnet._middleware.middleware import sole_error
 from rpcnet._services.plain_lifetime import lifetime_of
 from rpcnet._util.app_context import note_app_context
 from rpcnet._util.context import serving_run
+from rpcnet._util.lost_work import note_lost_work
 from rpcnet._util.threads import current_serving_run
 from rpcnet.service import definition_of
 
@@ -38,6 +41,15 @@ from .asyncio.hints import add_hint
 from .handler_table import HandlerTable
 
 log = logging.getLogger("rpcnet.node")
+_LOADED_VALUES = "the loaded values"
+
+
+class Manager(NamedTuple):
+    """An async context manager that is open while a node serves."""
+
+    context: AbstractAsyncContextManager[Any]
+    name: str = ""
+    """What messages call it; empty if the application loses nothing when its exit is cancelled."""
 
 
 class ServiceLifetimes:
@@ -70,9 +82,7 @@ class ServiceLifetimes:
         around: further context managers, which are entered before the services and left after them.
     """
 
-    def __init__(
-        self, services: Sequence[object], table: HandlerTable, around: Sequence[AbstractAsyncContextManager[Any]] = ()
-    ) -> None:
+    def __init__(self, services: Sequence[object], table: HandlerTable, around: Sequence[Manager] = ()) -> None:
         self._managers = self._list_managers(services, table, around)
         self._loop = table.asyncio
         self._holder: trio.lowlevel.Task | None = None
@@ -84,6 +94,7 @@ class ServiceLifetimes:
         """Set when entering has ended, with or without success."""
         self._leaving = trio.Event()
         """Tells the holder to leave the managers."""
+        self._has_begun_leaving = False
         self._left = trio.Event()
         """Set when the holder has left all managers."""
 
@@ -98,34 +109,42 @@ class ServiceLifetimes:
         """Set when entering has succeeded. :meth:`_report` clears it, so that it is called at most once."""
         self._passed_error: Exception | None = None
         """The last error with which a manager has been left."""
+        self._unfinished: list[str] = []
+        """The names of the managers that have not been left, or whose exit was cancelled; the innermost comes last."""
 
     @property
-    def has_unfinished_exit(self) -> bool:
-        """Whether the services are being left, or were cancelled at the time limit. Any thread may read this.
+    def unfinished_exit(self) -> str:
+        """The name of what is being left, or was cancelled at the time limit; else empty. Any thread may read this.
 
         A service may be saving its data then, also in a thread that has outlived the cancellation.
         """
-        if self._left.is_set():
-            return self._holder_scope.cancel_called
-        return self._holder_scope.deadline < math.inf
+        if not self._has_begun_leaving:
+            return ""
+        return next(filter(None, self._unfinished[::-1]), "")
 
     def _list_managers(
-        self, services: Sequence[object], table: HandlerTable, around: Sequence[AbstractAsyncContextManager[Any]]
-    ) -> list[AbstractAsyncContextManager[Any]]:
+        self, services: Sequence[object], table: HandlerTable, around: Sequence[Manager]
+    ) -> list[Manager]:
         """Return the managers in the order of entering. The list is built from the services outwards."""
-        managers = [lifetime for service in services if (lifetime := _lifetime(service, table)) is not None]
+        managers = [
+            Manager(lifetime, f"the service {type(service).__name__}")
+            for service in services
+            if (lifetime := _lifetime(service, table)) is not None
+        ]
         if table.loaded:  # The services have `@loaded` methods, whose values are cached.
             loaded = table.loaded
             managers = [
-                loaded.running(),  # Keeps the values, so that services can use them while they are entered and left.
-                self._reporting(),
+                # This keeps the values, so that services can use them while they are entered and left.
+                Manager(loaded.running(), _LOADED_VALUES),
+                Manager(self._reporting()),
                 *managers,
-                loaded.closing_unused(),  # Is left before the services, and closes the values that are not in use.
+                # This is left before the services, and closes the values that are not in use.
+                Manager(loaded.closing_unused(), _LOADED_VALUES),
             ]
         managers = [*around, *managers]
         if table.asyncio is not None:
             # The asyncio loop must be running before any service is entered.
-            managers.insert(0, table.asyncio.open())
+            managers.insert(0, Manager(table.asyncio.open()))
         return managers
 
     @asynccontextmanager
@@ -189,6 +208,22 @@ class ServiceLifetimes:
             # `end_tasks` takes a function that returns the remaining tasks, each with its name for the log.
             remaining = {self._holder: "leaving the service objects"}
             await end_tasks(remaining.copy, self._left)
+        is_killed = not exit_timeout
+        if self.unfinished_exit and not is_killed:
+            self._report_cut_off(exit_timeout)
+
+    def _report_cut_off(self, exit_timeout: float) -> None:
+        """Log whose exit the time limit has cancelled, and crash the node unless it has failed before."""
+        text = (
+            f"the exit of {self.unfinished_exit} was cut off after {exit_timeout:.1f} s; "
+            "end the tasks or threads that it waits for, or raise drain_timeout"
+        )
+        log.error("%s", text)
+        note_lost_work()
+        on_crash = self._on_crash
+        self._on_crash = None
+        if on_crash is not None:
+            on_crash(self._passed_error or TimeoutError(text))
 
     @enable_ki_protection
     async def _hold_open(self, on_crash: Callable[[Exception], None], exit_timeout: Callable[[], float]) -> None:
@@ -220,9 +255,6 @@ class ServiceLifetimes:
                 self._start_failure = error
         finally:
             self._left.set()
-        # With a timeout of 0, as after a kill, a warning is pointless.
-        if self._holder_scope.cancelled_caught and exit_timeout():
-            log.warning("leaving the service objects took longer than %.1f s, and was cancelled", exit_timeout())
         if self._holder_scope.cancelled_caught and not self._leaving.is_set():
             # Only an error makes the holder leave unasked, and the cancellation has replaced that error. Without a
             # crash, the node would stay alive without its services.
@@ -247,10 +279,11 @@ class ServiceLifetimes:
         for manager in self._managers:
             if self._leaving.is_set():
                 return False
-            stack.push(self._note_error)
+            self._unfinished.append(manager.name)
+            stack.push(partial(self._note_left, manager.name))
             self._entering = stack.enter_context(trio.CancelScope())
             exit_guard = stack.enter_context(trio.CancelScope())
-            await stack.enter_async_context(manager)
+            await stack.enter_async_context(manager.context)
             note_app_context()  # The service may have set further context variables for its handlers.
             if self._entering.cancel_called:
                 # `__aenter__` has returned in spite of the cancellation, for example because it had passed its last
@@ -260,14 +293,18 @@ class ServiceLifetimes:
         self._entering = None
         return True
 
-    def _note_error(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        """Run after a manager has been left, and remember the error that passes on to the next one."""
+    def _note_left(self, name: str, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        """Run after a manager has been left. Remember the error that passes on to the next manager."""
         if isinstance(error, Exception):
             self._passed_error = error
+        elif error is not None and self._holder_scope.cancel_called:
+            return  # The error is the cancellation at the time limit.
+        self._unfinished.remove(name)
 
     def _begin_leaving(self, exit_timeout: Callable[[], float]) -> None:
         """Move the holder to phase 3, from either of the earlier phases, and start the timeout for leaving."""
         self._entering = None
+        self._has_begun_leaving = True
         self._settled.set()
         if self._loop is not None:
             # Leaving may cancel handlers in the asyncio loop. From now on, their callers get `Unavailable` for that,

@@ -58,9 +58,17 @@ class SignalExit:
             if callable(handler) and package not in _OWN_PACKAGES:
                 signal.signal(number, self._wrap(handler, stop))
 
-    def raise_if_requested(self) -> None:
-        """Raise the ``SystemExit`` that has been waiting."""
-        if self._exit is not None:
+    @property
+    def is_requested(self) -> bool:
+        """Whether a ``SystemExit`` is waiting."""
+        return self._exit is not None
+
+    def raise_if_requested(self, *, has_failed: bool) -> None:
+        """Raise the ``SystemExit`` that has been waiting, unless it would report success after a failure."""
+        if self._exit is None:
+            return
+        reports_success = self._exit.code in (None, 0)
+        if not (reports_success and has_failed):
             raise self._exit
 
     def _wrap(self, handler: _Handler, stop: Callable[[], object]) -> _Handler:

@@ -10,7 +10,7 @@ from the *base time*, which is 17 seconds after that timeout. Each step must be 
     4. open files are flushed                                    base + 2.7
     5. Python frees its objects, and libraries clean up          base + 3
 
-Step 1 has timeouts of its own, so it usually ends long before the base time. It is late if the event loop is blocked,
+Step 1 usually ends long before the base time. It is late if a service exits slowly, if the event loop is blocked,
 or if asyncio waits for a function in ``to_thread``. That code may be saving a service's data, and a late exit is better
 than lost data. So the process waits for that code, and postpones the base time until a second after step 1. It does not
 wait for an asyncio task that merely survives its cancellation.
@@ -45,7 +45,7 @@ The rules of this file:
 * A signal or ``rpcnet leave`` starts the countdown. For a signal, that happens in the signal handler, because the event
   loop may be blocked. If the server ends with an error instead, the countdown starts when the server has stopped, and
   includes no drain timeout.
-* If step 1 or the jobs of an executor are cut off, work is lost, so the exit code is not 0. Other threads may be idle.
+* If any step is cut off, work may be lost, so the exit code is not 0. Nobody can tell whether a late thread was idle.
 * A process that exits in time is not affected. Neither is a program that goes on after the command has returned, such
   as a test runner or a debugger.
 * The watcher waits without a limit only in step 1 and during the pause. It gives each action that can block to a
@@ -134,16 +134,16 @@ class ExitLimit:
         """The base time, by ``monotonic()``; None unless the countdown has started."""
         self._code: int | None = None
         """The exit code; None until the server has stopped."""
+        self.cut_off_code = 1
+        """The exit code in place of 0, if the watcher has to end the process."""
         self._may_have_data = False
         """Whether the command can get overtime at all."""
         self._was_ready = False
         self._has_failed = False
         """Whether an error has started the countdown."""
-        self._has_unfinished_service: Callable[[], bool] = lambda: False
+        self._unfinished_exit: Callable[[], str] = lambda: ""
         self._call_in_loop: Callable[..., object] | None = None
         """The ``call_soon_threadsafe`` of the command's asyncio loop, if it has one."""
-        self._has_work = True
-        """True until the command has returned, and the jobs of all executors have ended."""
         self._exit_handlers = threading.RLock()
         """The thread that acquires this lock runs the exit handlers. The lock is never released."""
         self._paused_at = 0.0
@@ -213,9 +213,9 @@ class ExitLimit:
         """Let step 1 keep its limit, whatever it is waiting for. Any thread may call this."""
         self._may_have_data = False
 
-    def note_services(self, has_unfinished_service: Callable[[], bool]) -> None:
-        """Remember a function that tells any thread whether the exit of a service is running, or was cancelled."""
-        self._has_unfinished_service = has_unfinished_service
+    def note_services(self, unfinished_exit: Callable[[], str]) -> None:
+        """Remember a function that tells any thread the name of a service whose exit is running, or was cancelled."""
+        self._unfinished_exit = unfinished_exit
 
     def note_stopped(self, code: int) -> None:
         """Note that the server has stopped, and with which code the process should exit."""
@@ -249,25 +249,16 @@ class ExitLimit:
             return 0.0
         if self._was_ready and not self._has_failed:
             return math.inf
-        return _LIMITED_OVERTIME if self._has_unfinished_service() else 0.0
+        return _LIMITED_OVERTIME if self._unfinished_exit() else 0.0
 
     def _note_returned(self) -> None:
         """End step 1, and begin to enforce the limits."""
         if self._pid != os.getpid() or self._limit is None:
             return
-        # Executors wait for their jobs in these hooks, which Python calls in reverse order before it joins the threads.
-        hooks = getattr(threading, "_threading_atexits", None)
-        if hooks is None:
-            self._note_executors_ended()
-        else:
-            hooks.insert(0, self._note_executors_ended)
         base = max(self._limit, monotonic() + _LEAST_THREAD_SECONDS)
         self._limit = base
         _start_last_timer(base)
         self._postponed_limits.put(base)
-
-    def _note_executors_ended(self) -> None:
-        self._has_work = False
 
     def _claim_exit_handlers(self) -> None:
         """Run as the first exit handler, and pause the countdown.
@@ -310,9 +301,7 @@ class ExitLimit:
                 faulthandler.cancel_dump_traceback_later()
                 self._limit = None
                 return
-        code = 1 if self._code is None else self._code
-        if code == 0 and self._has_work:
-            code = 1
+        code = self._code or self.cut_off_code
         if self._exit_handlers.acquire(blocking=False):
             # The main thread has not reached the exit handlers, so it is late.
             report.run(until=monotonic() + _REPORT_SECONDS)
@@ -370,12 +359,16 @@ class ExitLimit:
         # Once the server has stopped, the main thread only waits for the functions in `to_thread`.
         if self._code is not None and (busy := _busy_executor_threads()):
             text = ", ".join(f"the thread {thread.name} in {_place_of(thread)}" for thread in busy)
+        elif service := self._unfinished_exit():
+            text = f"the exit of {service}; the main thread is in {_place_of(threading.main_thread())}"
         _say(f"the exit is late, and still waits for {text}")
 
     def _report_exit(self) -> None:
         """Write to stderr what the watcher is about to cut off."""
         place = _place_of(threading.main_thread())
-        if self._code is None:
+        if self._code is None and (service := self._unfinished_exit()):
+            text = f"the exit of {service} is unfinished. The main thread is in {place}"
+        elif self._code is None:
             text = f"the server has not stopped in time. The main thread is in {place}"
         elif names := _awaited_threads():
             text = (

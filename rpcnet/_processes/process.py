@@ -175,6 +175,15 @@ class State(enum.Enum):
     ENDED = "ended"
 
 
+class StopLimits(NamedTuple):
+    """The seconds that a process gets for the steps of its stop, before it is killed."""
+
+    around_services: float
+    """For ending its handlers. It gets the same time again after its services, for its threads and exit handlers."""
+    services: float | None
+    """For the exit of its services; None if the whole stop must fit into ``around_services``."""
+
+
 class WorkerProcess:
     """A child process that runs handlers.
 
@@ -214,6 +223,8 @@ class WorkerProcess:
     lost: Sequence[Route] = ()
     """The method of each call that was running when the process ended."""
     _was_told_to_stop = False
+    _stop_limits: StopLimits | None = None
+    """The argument of :meth:`request_stop`, once that method has told the process to stop."""
     _version = 0
     """The ``SOCKET_VERSION`` that the process has reported."""
     _services: Sequence[Described] = ()
@@ -333,7 +344,12 @@ class WorkerProcess:
     @property
     def has_stopped_on_request(self) -> bool:
         """Whether it was told to stop, and has exited with code 0."""
-        return self._was_told_to_stop and self._process is not None and self._process.returncode == 0
+        return self._was_told_to_stop and self.has_clean_exit
+
+    @property
+    def has_clean_exit(self) -> bool:
+        """Whether it has exited with code 0."""
+        return self._process is not None and self._process.returncode == 0
 
     def has_current_files(self) -> bool:
         """Return whether the files that the process has imported are unchanged, so that a successor can start too.
@@ -396,7 +412,7 @@ class WorkerProcess:
         self.tell(Message.DRAIN)
         return True
 
-    def request_stop(self) -> bool:
+    def request_stop(self, limits: StopLimits) -> bool:
         """Tell the process to leave its services and exit, or kill it if it has not entered them.
 
         Returns:
@@ -406,13 +422,22 @@ class WorkerProcess:
             self.kill("was not needed any more")
         elif not self._was_told_to_stop:
             self.state = State.STOPPING
+            self._stop_limits = limits
+            self.limit_life(limits.around_services)
             self._tell_to_stop()
             return True
         return False
 
     def _tell_to_stop(self) -> None:
         self._was_told_to_stop = True
-        self.tell(Message.STOP)
+        self.tell(Message.STOP, None if self._stop_limits is None else self._stop_limits.services)
+
+    def _note_stop_step(self, *, is_leaving: bool) -> None:
+        """Give the next step of the stop its time, because the process begins or has ended to leave its services."""
+        limits = self._stop_limits
+        if limits is not None and limits.services is not None:
+            seconds = limits.services if is_leaving else limits.around_services
+            self.kill_at = trio.current_time() + seconds
 
     def limit_life(self, seconds: float) -> None:
         """Set :attr:`kill_at` to some seconds from now, unless it is earlier."""
@@ -803,6 +828,8 @@ class WorkerProcess:
             self._take_counters(*argument)
         elif message is Message.METRICS:
             self._take_metrics(argument)
+        elif message is Message.STOP:
+            self._note_stop_step(is_leaving=argument)
         else:
             self._on_message(self, message, argument)
 

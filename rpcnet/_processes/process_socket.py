@@ -90,7 +90,10 @@ class Message(enum.IntEnum):
     DRAIN = 8
     """To the worker process: no further calls follow. With None, or the arguments of ``WorkerProcess.hand_back``."""
     STOP = 9
-    """To the worker process: leave the services and exit."""
+    """To the worker process: leave the services and exit. With the seconds for leaving them, or None.
+
+    If the worker process has got seconds, it sends True when it begins to leave the services, and False afterwards.
+    """
     WORN_OUT = 10
     """To the node: why the worker process should be replaced, and whether that deserves a warning."""
     METRICS = 11

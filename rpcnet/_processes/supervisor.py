@@ -54,7 +54,8 @@ A process that is worn out, or has been frozen for ``kill_after`` while it runs 
 3. It is retired when its successor is ready (``_fill``). An idle spent process may be retired before its successor
    starts (``_can_stop_early``).
 4. When it has no calls left, it is told to exit (``_stop``).
-5. If it has not exited after ``drain_timeout``, it is killed (``_watch``).
+5. It is killed if it is late (``_watch``). Its services may be saving data, so they get five minutes to exit. The steps
+   before and after their exit get ``drain_timeout`` each.
 """
 
 from __future__ import annotations
@@ -75,6 +76,7 @@ import trio
 from trio.lowlevel import ParkingLot, enable_ki_protection
 
 from rpcnet._core.balancing.ejections import KEYS_STAY
+from rpcnet._handlers.abandoning import CLEANUP_TIMEOUT
 from rpcnet._handlers.method_slots import Usage
 from rpcnet._handlers.processes.app_metrics import Family
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT
@@ -82,6 +84,7 @@ from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._services.code import Code
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet._util.hidden import Hidden
+from rpcnet._util.lost_work import note_lost_work
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError, StatusError, Unavailable
 from rpcnet.processes import ProcessPool, ProcessStatistics
@@ -97,7 +100,7 @@ from .launching import Launcher, spawn
 from .logs import log_levels
 from .pool_keys import PoolKeys
 from .pool_seat import Seat
-from .process import Route, SentCall, State, WorkerProcess, why_not_started
+from .process import Route, SentCall, State, StopLimits, WorkerProcess, why_not_started
 from .process_socket import Message
 from .random_states import RandomStates
 from .socket_reader import SocketReader
@@ -113,6 +116,8 @@ _FIRST_PAUSE = 0.1
 _LONGEST_PAUSE = 10.0
 _STABLE_AFTER = 10.0
 """A process that has been ready for this many seconds resets the backoff of restarts."""
+_LEAVING_SECONDS = 300.0
+"""How long the services of a replaced process may take to exit. Nobody else would ever kill that process."""
 _MAX_FAILED_STARTS = 5
 _MAX_RECENT_CODE = 16
 
@@ -324,7 +329,9 @@ class PoolSupervisor:
                 yield
             except Exception as error:  # noqa: BLE001 - raised again below, outside the nursery and its group
                 outcome = error
-            await self._stop_all()
+            # The node cancels this task when its services' time to exit is over, except while its start fails.
+            has_start_failed = outcome is not None and self._node is None
+            await self._stop_all(self.config.drain_timeout if has_start_failed else math.inf)
             nursery.cancel_scope.cancel()
         if outcome is not None:
             raise outcome
@@ -360,18 +367,22 @@ class PoolSupervisor:
             await self._until(lambda: all(seat.finished_starts for seat in self._seats))
         await trio.lowlevel.checkpoint()
 
-    async def _stop_all(self) -> None:
+    async def _stop_all(self, leaving_seconds: float) -> None:
         self._is_closing = True
         # `_stop` kills a process that has not entered its services, so only the other processes need time to exit.
         for process in self._processes:
-            self._stop(process)
+            self._stop(process, leaving_seconds)
         await self._until(lambda: not any(process.has_entered for process in self._processes))
 
-    def _stop(self, process: WorkerProcess) -> None:
-        """Tell a process to exit, and limit the time that it has for that."""
-        if process.request_stop():
+    def _stop(self, process: WorkerProcess, leaving_seconds: float = _LEAVING_SECONDS) -> None:
+        """Tell a process to exit, and limit the time that it has for that. Its services get ``leaving_seconds``."""
+        if self._is_executor:  # It has no service that could be saving data.
+            limits = StopLimits(self.config.drain_timeout, None)
+        else:
+            limits = StopLimits(max(self.config.drain_timeout, CLEANUP_TIMEOUT), leaving_seconds)
+        if process.request_stop(limits):
             self._takers.reset()
-            self._limit(process)
+            self._idle.unpark()  # `_watch` enforces the limits.
 
     def _limit(self, process: WorkerProcess) -> None:
         """Give a stopping process at most ``drain_timeout`` from now."""
@@ -537,6 +548,9 @@ class PoolSupervisor:
             self._ended_client = total_client([], [self._ended_client, process.client])
             self._ended_metrics = merged([(None, self._ended_metrics), (None, process.metrics)])
             self._note_change()
+        is_shutdown = process.has_entered and (self._is_closing or self._draining.is_set())
+        if is_shutdown and not process.has_clean_exit and not self._is_executor:
+            note_lost_work()
         if process.ready_since is not None and not process.has_stopped_on_request:
             self._logged_failure = ""
             methods = ", ".join(sorted({route.method.full_name for route in process.lost}))
@@ -822,7 +836,7 @@ class PoolSupervisor:
                 if process.state is State.STOPPING and not process.calls:
                     self._stop(process)
                 if now >= process.kill_at:
-                    process.kill(f"was killed, because it did not stop within {self.config.drain_timeout:g} s")
+                    process.kill("was killed, because it did not stop in time")
             if self._waiting.total():
                 self._room.unpark_all()  # Room can also appear without an event, as when the pause of a process ends.
             elif calls_before == self._calls and not any(map(_needs_watching, self._processes)):

@@ -9,6 +9,7 @@ The rules for stopping:
 
 * If a signal arrives while the server is still being entered, the start is cancelled, because nothing was served yet.
 * After that, the first signal drains the server. The block then exits, and does not wait for calls a second time.
+* Whoever asks for the stop can also kill the process. So the services then get as long as they need for their exit.
 * With ``--exit-on-new-address``, a node also stops if its address is useless (``_assembly/guessed_address.py``).
 * After ``rpcnet leave``, the node drains and leaves the cluster by itself, and the command only has to end.
 
@@ -16,6 +17,7 @@ The rules for errors and output:
 
 * Exit code 2 means that a setting, key material or the application is invalid, so that a restart does not help until
   that has changed. All other errors have code 1, including an address that is still in use.
+* A process manager must not restart a node after ``rpcnet leave``. So if that node has lost work, its code is 3.
 * An error that rpcnet raises on purpose is printed as one line. Only errors in the user's code get a traceback.
 * The log goes to standard error with timestamps, unless the application has configured logging itself.
 
@@ -49,6 +51,7 @@ from rpcnet._net.addresses import is_loopback, parse_address
 from rpcnet._processes.exit_limit import exit_code_of, exit_limit
 from rpcnet._services.application import ApplicationConfigError, ApplicationFailure, Server, users_traceback
 from rpcnet._util.default_log import set_default_log, standard_error_handler, start_default_log
+from rpcnet._util.lost_work import watch_lost_work
 
 from ._lines import Output
 from ._metrics import metrics_endpoint
@@ -61,6 +64,8 @@ __all__ = ["LogLevel", "Server", "notify_service_manager", "run_until_signal", "
 log = logging.getLogger("rpcnet.cli")
 _SLOW_START = 2.0
 """If the start takes longer than this many seconds, the command prints that the server is still starting."""
+_LEFT_WITH_LOSS = 3
+"""The exit code of a node that has obeyed ``rpcnet leave``, but has cut off work."""
 
 
 class LogLevel(enum.Enum):
@@ -106,7 +111,7 @@ async def serve(
         # `_assembly` is the private object that holds the parts of a node.
         assembly = server._assembly  # noqa: SLF001 - the command is part of the package
         assembly.is_command = True
-        exit_limit.note_services(lambda: assembly.lifetimes is not None and assembly.lifetimes.has_unfinished_exit)
+        exit_limit.note_services(lambda: "" if assembly.lifetimes is None else assembly.lifetimes.unfinished_exit)
     # Bind the address for metrics before the server is entered, so that a mistake in it does not make a node join and
     # leave again. That endpoint also answers health probes, from then on until the server has stopped.
     endpoint = nullcontext() if metrics is None else metrics_endpoint("--metrics", metrics)
@@ -124,7 +129,7 @@ async def serve(
                     serving.notify_stopped()
                 finally:
                     await output.finish()
-    serving.signal_exit.raise_if_requested()
+    serving.signal_exit.raise_if_requested(has_failed=serving.exit_code != 0)
     return serving.exit_code
 
 
@@ -143,13 +148,14 @@ class _Serving:
 
         reason                  noticed by                  who drains                 exit code
         a signal                listen                      _drain                     SIGTERM: 0 or 1; else 128 + n
-        the node has left       _notice_leaving             the node, before it left   0 or 1
-        sys.exit in a signal    _stop_from_signal_handler   the end of the server's    the argument of sys.exit
-        handler of the app                                  block
-        a useless address       _notice_new_address         the end of that block      1
+        the node has left       _notice_leaving             the node, before it left   0, or 3 in place of 1
+        sys.exit in a signal    _stop_from_signal_handler   _drain                     its argument; 1 in place of 0
+        handler of the app                                                             if work was lost
+        a useless address       _notice_new_address         the end of the block       1
 
-    "0 or 1" is 0 if all calls have finished in time (``_is_drained``). The first three reasons also start the exit
-    limit. For a useless address, the limit starts as after an error, because nobody would kill a process that is late.
+    "0 or 1" is 0 if all calls have finished in time (``_is_drained``), and no other work was lost. The first three
+    reasons also start the exit limit, and wait for the services. For a useless address, the services keep their time
+    limit, and the exit limit starts as after an error, because nobody would kill a process that is late.
     Before the server has been entered, a signal cancels ``_scope`` instead, and nothing needs to be drained.
     """
 
@@ -174,21 +180,26 @@ class _Serving:
     """False while calls are being drained, and afterwards if some of them did not finish in time."""
     _wants_restart: bool = attrs.field(default=False, init=False)
     """Whether the node stops in order to choose its address again."""
+    _was_told_to_leave: bool = attrs.field(default=False, init=False)
+    _has_lost_work: Callable[[], bool] = attrs.field(factory=watch_lost_work, init=False)
 
     @property
     def exit_code(self) -> int:
-        """After SIGTERM or ``rpcnet leave``, 0 if all calls have finished, and 1 if not. After signal n, 128 + n."""
+        """The code from the table above."""
         if self._signal not in (None, signal.SIGTERM):
             return 128 + self._signal
         if self._wants_restart:
             return 1
-        return 0 if self._is_drained else 1
+        if self._is_drained and not self._has_lost_work():
+            return 0
+        return _LEFT_WITH_LOSS if self._was_told_to_leave else 1
 
     async def listen(self, signals: AsyncIterator[int] | None) -> None:
         """Wait for the first signal, and then request the stop. Return immediately if all signals are ignored."""
         if signals is None:
             return
         self._signal = signal.Signals(await anext(signals))
+        self._wait_for_services()
         self._stop_requested.set()
         if not self._entered.is_set():
             self._scope.cancel()
@@ -202,9 +213,19 @@ class _Serving:
                 partial(self.serve_metrics, self.server, entered=self._entered, has_app=True)
             )
         with self._scope:
-            async with metrics as url, self.server:
+            async with in_background(self._notify_manager), metrics as url, self.server:
                 self._entered.set()
                 await self._serve(url)
+
+    async def _notify_manager(self) -> None:
+        """Notify systemd from the server's entry on. This outlasts the server's block, whose end may drain and save."""
+        await self._entered.wait()
+        await notify_service_manager(self._stop_requested)
+
+    def _wait_for_services(self) -> None:
+        """Lift the time limit for the exit of the services, which may be saving their data."""
+        if isinstance(self.server, (rpcnet.Node, rpcnet.Server)):
+            self.server._assembly.waits_for_services = True  # noqa: SLF001 - the command is part of the package
 
     async def _serve(self, metrics: str | None) -> None:
         """Report that the entered server is ready, wait until it should stop, and drain it. ``metrics`` is a URL."""
@@ -217,14 +238,17 @@ class _Serving:
             in_background(self._print_events),
             in_background(self._notice_leaving),
             in_background(self._notice_new_address),
-            in_background(partial(notify_service_manager, self._stop_requested)),
         ):
             await self._stop_requested.wait()
-            if self._signal is not None:  # The other reasons to stop drain elsewhere; see the table above.
-                await self._drain(self._signal)
+            if self._signal is not None:
+                self._notify_draining(self._signal)
+            # The other reasons to stop drain elsewhere; see the table above.
+            if self._signal is not None or self.signal_exit.is_requested:
+                await self._drain()
 
     def _stop_from_signal_handler(self, token: trio.lowlevel.TrioToken) -> None:
-        """React to a ``sys.exit`` in a signal handler: end the block of the server, which then drains by itself."""
+        """React to a ``sys.exit`` in a signal handler: request the stop."""
+        self._wait_for_services()
         exit_limit.start(self.drain_timeout + _extra_leave_seconds(self.server))
         token.run_sync_soon(self._stop_requested.set)
 
@@ -237,6 +261,10 @@ class _Serving:
             async for event in departures:
                 if isinstance(event, rpcnet.NodeLeft) and event.node.id == node.id:
                     self._start_exit_limit_after_leaving(node)
+                    self._wait_for_services()
+                    if not self._stop_requested.is_set():
+                        self._was_told_to_leave = True
+                        exit_limit.cut_off_code = _LEFT_WITH_LOSS
                     # The node has drained before it left. Draining again only waits for calls that have arrived since,
                     # such as those of callers that are asking for its state.
                     self._is_drained = False
@@ -263,17 +291,19 @@ class _Serving:
         seconds_left = max(began_at + self.drain_timeout - trio.current_time(), 0.0)
         exit_limit.start(seconds_left + _extra_leave_seconds(node))
 
-    async def _drain(self, reason: signal.Signals) -> None:
-        """Drain the server after a signal, for at most ``drain_timeout``, and note whether all calls have finished."""
+    def _notify_draining(self, reason: signal.Signals) -> None:
         name = reason.name
         timeout = self.drain_timeout
         text = f"draining after {name}, for at most {timeout:g} s; a second signal ends this process at once"
         self._say(text, "draining", signal=name, timeout=timeout)
+
+    async def _drain(self) -> None:
+        """Drain the server for at most ``drain_timeout``, and note whether all calls have finished."""
         self._is_drained = False
         if isinstance(self.server, (rpcnet.Node, rpcnet.Server)):
             # The drain timeout counts from now, so the end of the block does not wait for calls a second time.
             self.server._assembly.begin_stop()  # noqa: SLF001 - the command is part of the package
-        with trio.move_on_after(timeout):
+        with trio.move_on_after(self.drain_timeout):
             await self.server.drain()
             self._is_drained = True
 

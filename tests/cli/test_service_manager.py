@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import signal
 import socket
 import sys
 from collections.abc import Iterator
@@ -15,7 +16,8 @@ import pytest
 import trio
 import trio.testing
 
-from rpcnet.cli._serving import notify_service_manager
+from rpcnet.cli._lines import Output
+from rpcnet.cli._serving import notify_service_manager, serve
 
 
 class Manager:
@@ -63,6 +65,33 @@ async def test_systemd_is_notified_that_a_service_is_ready_alive_and_stopping(
         await trio.sleep(6)
         assert manager.heard() == [b"WATCHDOG=1", b"STOPPING=1", b"WATCHDOG=1"]
         nursery.cancel_scope.cancel()
+
+
+async def test_the_watchdog_is_fed_until_the_block_of_the_server_has_ended(
+    manager: Manager, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class SlowToExit:
+        address = "127.0.0.1:1"
+
+        async def __aenter__(self) -> None: ...
+
+        async def drain(self) -> None: ...
+
+        async def __aexit__(self, *error: object) -> None:
+            for _ in range(3):
+                while b"WATCHDOG=1" not in manager.heard():
+                    await trio.lowlevel.wait_readable(manager.socket)
+
+    async def stop_when_ready() -> None:
+        await trio.lowlevel.wait_readable(manager.socket)
+        signal.raise_signal(signal.SIGTERM)
+
+    monkeypatch.setenv("WATCHDOG_USEC", "20000")
+    with trio.fail_after(60), open(os.devnull, "wb") as nowhere:  # noqa: ASYNC230, PTH123 - this never blocks
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(stop_when_ready)
+            output = Output(as_json=False, descriptor=nowhere.fileno())
+            assert await serve(SlowToExit(), drain_timeout=1, output=output, shows_events=False) == 0
 
 
 @pytest.mark.parametrize("settings", [{}, {"WATCHDOG_USEC": "10000000", "WATCHDOG_PID": "1"}, {"WATCHDOG_USEC": "0"}])

@@ -170,13 +170,13 @@ class Resident:
 
 @pytest.mark.medium
 @pytest.mark.parametrize("how", ["thread", "shield"])
-async def test_a_service_object_that_does_not_exit_is_abandoned(how: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_service_object_that_does_not_exit_is_abandoned(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rpcnet._assembly.server.CLEANUP_TIMEOUT", 0.1)
     service = Resident(how)
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(PATIENCE), pytest.raises(rpcnet.NodeCrashed, match="exit of the service Resident was cut off"):
         async with rpcnet.Server([service], drain_timeout=0.1, security=SECURITY):
             pass
     service.go.set()
-    assert any(message.startswith("leaving the service objects ") for message in caplog.messages)
 
 
 @rpcnet.service

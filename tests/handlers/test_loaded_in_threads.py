@@ -78,18 +78,23 @@ async def test_a_value_is_closed_in_the_thread_that_has_opened_it():
 
 
 @pytest.mark.medium
-async def test_a_value_stays_open_for_a_thread_that_outlives_its_server():
-    async def call():
+async def test_a_value_stays_open_for_a_thread_that_outlives_its_server(monkeypatch):
+    async def call(address):
         async with rpcnet.connect(address) as connection:
             with pytest.raises(rpcnet.Unavailable):
                 await connection.stub(Tenants).hold()
 
+    async def serve(nursery):
+        async with rpcnet.Server([tenants], drain_timeout=0) as server:
+            nursery.start_soon(call, server.address)
+            assert await trio.to_thread.run_sync(tenants.holds.wait, PATIENCE)
+
+    monkeypatch.setattr("rpcnet._assembly.server.CLEANUP_TIMEOUT", 0.1)
     tenants = Tenants()
     try:
-        async with trio.open_nursery() as nursery, rpcnet.Server([tenants], drain_timeout=0) as server:
-            address = server.address
-            nursery.start_soon(call)
-            assert await trio.to_thread.run_sync(tenants.holds.wait, PATIENCE)
+        async with trio.open_nursery() as nursery:
+            with pytest.raises(rpcnet.NodeCrashed, match="the exit of the loaded values was cut off"):
+                await serve(nursery)
         assert tenants.open == {"held"}
     finally:
         tenants.may_end.set()

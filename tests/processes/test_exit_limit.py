@@ -117,17 +117,17 @@ upload.write(b"report")
 
 
 @pytest.mark.parametrize(
-    ("source", "code", "reason"),
+    ("source", "reason"),
     [
-        pytest.param(EXECUTOR_OF_A_HANDLER, 1, "these threads still run: mailer_0.", id="executor"),
-        pytest.param(IDLE_EXECUTORS_AND_A_THREAD, 0, "these threads still run: mailer.", id="idle executors"),
-        pytest.param(EXIT_HANDLER_THAT_JOINS, 0, "these threads still run: mailer.", id="thread and exit handler"),
-        pytest.param(STUCK_FLUSH, 0, "the main thread is still in write (", id="flush"),
+        pytest.param(EXECUTOR_OF_A_HANDLER, "these threads still run: mailer_0.", id="executor"),
+        pytest.param(IDLE_EXECUTORS_AND_A_THREAD, "these threads still run: mailer.", id="idle executors"),
+        pytest.param(EXIT_HANDLER_THAT_JOINS, "these threads still run: mailer.", id="thread and exit handler"),
+        pytest.param(STUCK_FLUSH, "the main thread is still in write (", id="flush"),
     ],
 )
-async def test_a_stuck_step_is_named_and_the_files_are_still_saved(source, code, reason, tmp_path):
-    actual_code, output = await work_and_stop(SHORT_LIMIT + source, tmp_path, "--drain-timeout=1")
-    assert actual_code == code
+async def test_a_stuck_step_is_named_and_the_files_are_still_saved(source, reason, tmp_path):
+    code, output = await work_and_stop(SHORT_LIMIT + source, tmp_path, "--drain-timeout=1")
+    assert code == 1
     assert output.count(LATE) == 1
     assert LATE + reason in output
     assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"
@@ -158,8 +158,8 @@ class Shop:
 @pytest.mark.parametrize(
     ("save", "awaited"),
     [
-        pytest.param("await asyncio.to_thread(checkpoint)", r"the thread \S+ in checkpoint ", id="to_thread"),
-        pytest.param("checkpoint()", "the main thread, which is in checkpoint ", id="blocked loop"),
+        pytest.param("await asyncio.to_thread(checkpoint)", "the exit of the service Shop", id="to_thread"),
+        pytest.param("checkpoint()", ".*; the main thread is in checkpoint ", id="blocked loop"),
     ],
 )
 async def test_a_checkpoint_may_outlast_the_deadline_but_a_thread_may_not(save, awaited, tmp_path):
@@ -171,7 +171,7 @@ async def test_a_checkpoint_may_outlast_the_deadline_but_a_thread_may_not(save, 
         await until(lambda: WAITS in output())
         await trio.sleep(2.5)  # The deadline is 2 s after that notice.
         (tmp_path / "go on").touch()
-        assert await process.wait() == 0
+        assert await process.wait() == 1
         assert re.search(WAITS + awaited, output())
         assert LATE + "these threads still run: mailer." in output()
     assert (tmp_path / "audit.txt").read_text("utf-8") == "started, saved, ended"
@@ -252,7 +252,7 @@ async def test_an_exit_handler_may_outlast_the_deadline(source, tmp_path):
 
 async def test_the_countdown_goes_on_after_a_slow_exit_handler(tmp_path):
     code, output = await work_and_stop(SHORT_LIMIT + STUCK_FLUSH + SLOW_EXIT_HANDLER, tmp_path, "--drain-timeout=1")
-    assert code == 0
+    assert code == 1
     assert LATE + "the main thread is still in write (" in output
     assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"
 
@@ -334,7 +334,7 @@ threading.Thread(target=forever).start()
 
 async def test_the_exit_handlers_of_a_late_exit_can_still_use_a_manager(tmp_path):
     code, output = await work_and_stop(SHORT_LIMIT + USES_A_MANAGER, tmp_path, "--drain-timeout=1")
-    assert (code, LATE in output) == (0, True)
+    assert (code, LATE in output) == (1, True)
     assert "saved {'orders': 3}" in output
 
 

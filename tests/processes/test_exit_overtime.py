@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import signal
+from contextlib import suppress
 
 import pytest
 import trio
-from _pools import command, needs_workers, until
-from test_exit_limit import LATE, NO_TIME_AFTER_THE_DRAIN, RUN, SHOP, WAITS
+from _pools import command, connected, needs_workers, until
+from test_exit_limit import LATE, NO_TIME_AFTER_THE_DRAIN, RUN, SHOP, WAITS, Shop
+
+import rpcnet
 
 pytestmark = [needs_workers, pytest.mark.slow]
 
@@ -141,3 +144,110 @@ async def test_a_changed_file_replaces_a_process_whose_thread_never_ends_but_ctr
         process.send_signal(signal.SIGTERM)
         with trio.fail_after(60):
             await process.wait()
+
+
+SAVES_SLOWLY = """
+import trio
+import rpcnet._assembly.server
+from rpcnet._util.lost_work import note_lost_work
+
+rpcnet._assembly.server.CLEANUP_TIMEOUT = 0.2
+signal.signal(signal.SIGUSR1, lambda *_: sys.exit(0))
+
+def checkpoint():
+    print("saving", flush=True)
+    while not os.path.exists("go on"):
+        time.sleep(0.01)
+    audit.write(", saved")
+
+@rpcnet.service
+class Shop:
+    @rpcnet.rpc
+    async def work(self) -> int:
+        print("working", flush=True)
+        await trio.sleep_forever()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        checkpoint()
+"""
+
+
+@pytest.mark.parametrize(
+    ("number", "options"),
+    [(signal.SIGTERM, ()), (signal.SIGTERM, ("--workers=1",)), (getattr(signal, "SIGUSR1", 0), ())],
+    ids=["node", "worker process", "sys.exit"],
+)
+@pytest.mark.parametrize("has_call", [False, True], ids=["idle", "a call is cut"])
+async def test_after_a_signal_a_service_saves_for_as_long_as_it_needs(number, options, has_call, tmp_path):
+    async def call(connection):
+        with pytest.raises(rpcnet.Unavailable):
+            await connection.stub(Shop).work()
+
+    source = SAVES_SLOWLY + "rpcnet._processes.exit_limit._THREAD_SECONDS = 17"
+    async with serving("Shop", tmp_path, *options, source=source) as (process, output):
+        async with connected(process, output) as connection, trio.open_nursery() as nursery:
+            if has_call:
+                nursery.start_soon(call, connection)
+                await until(lambda: "working" in output())
+            process.send_signal(number)
+        await until(lambda: "saving" in output())
+        # No event says that a limit has not struck. A node with worker processes does not load the shorter limit.
+        await trio.sleep(6 if options else 1)
+        (tmp_path / "go on").touch()
+        assert await process.wait() == (1 if has_call else 0)
+    assert (tmp_path / "audit.txt").read_text("utf-8") == "started, saved, ended"
+
+
+async def test_a_replaced_worker_process_saves_for_longer_than_the_drain_timeout(tmp_path):
+    async with serving("Shop", tmp_path, "--workers=1", source=SAVES_SLOWLY) as (process, output):
+        await until(lambda: "ready:" in output())
+        process.send_signal(signal.SIGHUP)
+        await until(lambda: "saving" in output())
+        await trio.sleep(6)  # No event says that a limit has not struck.
+        (tmp_path / "go on").touch()
+        await until(lambda: "saved" in (tmp_path / "audit.txt").read_text("utf-8") or "killed" in output())
+        assert "killed" not in output()
+
+
+@pytest.mark.parametrize(
+    ("ending", "options", "message"),
+    [
+        ("threading.Thread(target=forever, daemon=False).start()", ("--workers=1",), "did not stop in time"),
+        ("raise OSError('the disk is full')", ("--workers=1",), "the disk is full"),
+        ("note_lost_work()", ("--workers=1",), "exited with code 1"),
+        ("note_lost_work()", (), "stopped"),
+    ],
+)
+async def test_a_node_that_has_lost_work_exits_with_1(ending, options, message, tmp_path):
+    source = SAVES_SLOWLY.replace("        checkpoint()", f"        {ending}")
+    async with serving("Shop", tmp_path, *options, source=source) as (process, output):
+        await until(lambda: "ready:" in output())
+        process.terminate()
+        assert await process.wait() == 1
+        assert message in output()
+
+
+LEAVES = """
+import trio
+
+@rpcnet.service
+class Shop:
+    @rpcnet.rpc
+    async def work(self) -> int:
+        trio.lowlevel.spawn_system_task(rpcnet.current_node().leave)
+        LOSS
+        return 0
+"""
+
+
+@pytest.mark.parametrize("loss", ["await trio.sleep_forever()", "threading.Thread(target=forever).start()"])
+async def test_a_node_that_was_told_to_leave_has_its_own_code_for_lost_work(loss, tmp_path):
+    source = LEAVES.replace("LOSS", loss) + "rpcnet._processes.exit_limit._THREAD_SECONDS = 4"
+    async with serving("Shop", tmp_path, source=source) as (process, output):
+        async with connected(process, output) as connection:
+            with suppress(rpcnet.Unavailable):
+                await connection.stub(Shop).work()
+        assert await process.wait() == 3

@@ -14,6 +14,7 @@ from _pools import needs_workers, until
 
 import rpcnet
 from rpcnet._processes.homes import wants_main_thread
+from rpcnet._processes.process import StopLimits
 from rpcnet._processes.supervisor import PoolSupervisor
 from rpcnet.ext.sync import start_workers
 
@@ -126,9 +127,9 @@ async def test_a_stuck_main_thread_keeps_no_process_from_leaving_its_service_and
         await trio.Path(pipe).read_text()
         nursery.cancel_scope.cancel()
         [process] = supervisors[0].processes
-        process.request_stop()
-        await until(lambda: process.has_stopped_on_request or process.failure)
-    assert process.has_stopped_on_request, caplog.text
+        process.request_stop(StopLimits(60, 60))
+        await until(lambda: process.failure)
+    assert process.failure == "exited with code 1", caplog.text
     assert (tmp_path / "log").read_text() == "left\natexit\n"
 
 

@@ -351,7 +351,7 @@ def slow():
 """
 
 
-@pytest.mark.parametrize(("app", "drain_timeout", "code"), [("endless", 3, 0), ("failing", 600, 1), ("slow", 600, 0)])
+@pytest.mark.parametrize(("app", "drain_timeout", "code"), [("endless", 3, 1), ("failing", 600, 1), ("slow", 600, 0)])
 async def test_threads_delay_the_exit_only_until_the_limit(app, drain_timeout, code, tmp_path):
     (tmp_path / "shop.py").write_text(SHOP + LEAVES_THREADS, "utf-8")
     words = (f"shop:{app}", f"--drain-timeout={drain_timeout}")

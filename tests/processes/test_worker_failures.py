@@ -261,11 +261,18 @@ async def test_the_end_of_a_node_does_not_wait_for_a_blocked_worker():
         with pytest.raises(rpcnet.Unavailable):
             await work.block("held")
 
-    with gil_held():
-        async with trio.open_nursery() as nursery, serving(pool_of(1), config=config(0.2)) as (node, work):
-            [pid] = pids(node)
+    async def serve(nursery):
+        async with serving(pool_of(1), config=config(0.2)) as (node, work):
+            started.extend(pids(node))
             nursery.start_soon(blocked, work)
             await sign("held")
+
+    started = []
+    with gil_held():
+        async with trio.open_nursery() as nursery:
+            with pytest.raises(rpcnet.NodeCrashed, match="the exit of the worker processes was cut off"):
+                await serve(nursery)
+        [pid] = started
         assert not is_running(pid)
 
 

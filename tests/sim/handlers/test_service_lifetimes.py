@@ -143,9 +143,9 @@ def test_an_error_on_entering_is_not_hidden_by_a_failing_exit() -> None:
 
     async def scenario(cluster: SimulatedCluster) -> None:
         with pytest.raises(ValueError, match="the door is stuck"):
-            async with node(cluster, Heavy(), Shop("shop", [], fails="entering"), drain_timeout=3.0):
+            async with node(cluster, Heavy(), Shop("shop", [], fails="entering"), drain_timeout=8.0):
                 pytest.fail("the node has started")
-        assert trio.current_time() == 3
+        assert trio.current_time() == 8
 
     run(scenario)
 
@@ -210,12 +210,14 @@ def test_the_time_for_exiting_a_service_is_limited(caplog: pytest.LogCaptureFixt
     async def scenario(cluster: SimulatedCluster) -> None:
         log: list[str] = []
         hanging = Shop("shop", log)
-        async with node(cluster, hanging, drain_timeout=3.0):
-            begun = trio.current_time()
-            hanging.slow = 1000.0
-        assert begun + 3 <= trio.current_time() <= begun + 6
+        cut_off = "the exit of the service Shop was cut off after 8.0 s"
+        with pytest.raises(rpcnet.NodeCrashed, match=cut_off):  # noqa: PT012 - the end of the block raises
+            async with node(cluster, hanging, drain_timeout=8.0):
+                begun = trio.current_time()
+                hanging.slow = 1000.0
+        assert begun + 8 <= trio.current_time() <= begun + 11
         assert log == ["open shop", "left shop"]
-        assert "took longer than 3.0 s" in caplog.text
+        assert cut_off in caplog.text
 
     with caplog.at_level(logging.WARNING, "rpcnet.node"):
         run(scenario)
@@ -269,9 +271,10 @@ def test_calls_and_service_objects_share_one_drain_timeout(call_seconds: float, 
 
     async def serve(server: rpcnet.Server, task_status: trio.TaskStatus[trio.Event]) -> None:
         stopped = trio.Event()
-        async with server:
-            task_status.started(stopped)
-            await stopping.wait()
+        with contextlib.suppress(rpcnet.NodeCrashed):
+            async with server:
+                task_status.started(stopped)
+                await stopping.wait()
         stopped.set()
 
     stopping = trio.Event()
