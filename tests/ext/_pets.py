@@ -82,6 +82,10 @@ class Pets:
         return basket.price * count
 
     @rpcnet.rpc
+    async def label(self, pair: tuple[int, str]) -> str:
+        return f"{pair[0]} of {pair[1]}"
+
+    @rpcnet.rpc
     async def gift(self, kind: str) -> Basket | Leash:
         return Basket(Size.SMALL, 2.5) if kind == "cat" else Leash(2)
 

@@ -248,7 +248,10 @@ async def test_the_size_of_a_body_is_limited_however_it_is_sent():
             status, code, message = error_of(await post(content=content, headers=headers))
             assert (status, code) == (413, "resource_exhausted")
             assert "limit of 100 bytes" in message
-        for content in (b"{}", gzip.compress(b"{}")[:-1], gzip.compress(b"{}") * 2):
+        first, second = gzip.compress(b"{".ljust(50)), gzip.compress(b"}".ljust(50))
+        assert (await post(content=first + second, headers=packed)).status_code == 200
+        assert (await post(content=first + second + gzip.compress(b" "), headers=packed)).status_code == 413
+        for content in (b"{}", gzip.compress(b"{}")[:-1], first + second[:-1], gzip.compress(b"{}") + b"junk"):
             assert error_of(await post(content=content, headers=packed))[2] == "the body is not valid gzip"
         assert (await post(headers={**JSON, "content-encoding": "br"})).headers["accept-encoding"] == "gzip, identity"
         assert (await post(headers={**JSON, "connect-protocol-version": "2"})).status_code == 400

@@ -212,8 +212,8 @@ def test_a_client_from_openapi_python_client(site, tmp_path):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("prefix", ["", "/api"])
-def test_the_page_asks_for_the_token_and_calls_a_method(site, prefix):
+@pytest.mark.parametrize(("prefix", "path"), [("", "/docs"), ("/api", "/docs/")])
+def test_the_page_asks_for_the_token_and_calls_a_method(site, prefix, path):
     playwright = pytest.importorskip("playwright.sync_api")
     names = ("chromium-headless-shell", "chromium", "google-chrome")
     chromium = os.environ.get("CHROME_PATH") or next(filter(None, map(shutil.which, names)), None)
@@ -235,7 +235,7 @@ def test_the_page_asks_for_the_token_and_calls_a_method(site, prefix):
         page.on("request", lambda request: requested.append(request.url))
         page.on("console", lambda message: messages.append(message.text))
         page.on("pageerror", lambda error: messages.append(str(error)))
-        assert page.goto(f"{url}/docs").status == 401
+        assert page.goto(url + path).status == 401
         for token, text in (("wrong", "the token is missing or wrong"), (TOKEN, "A pet shop.")):
             page.get_by_label("Token").fill(token)
             page.get_by_role("button", name="Open").click()
@@ -244,6 +244,11 @@ def test_the_page_asks_for_the_token_and_calls_a_method(site, prefix):
         page.get_by_role("button", name="Try it out").click()
         page.get_by_role("button", name="Execute").click()
         page.locator(".live-responses-table").get_by_text('"metres"').wait_for()
+        page.get_by_text("gift(kind: str)").click()
+        page.get_by_text("label(pair: ").click()  # The example of a tuple must be a valid request.
+        page.get_by_role("button", name="Try it out").click()
+        page.get_by_role("button", name="Execute").click()
+        page.locator(".live-responses-table").get_by_text("0 of string").wait_for()
         browser.close()
     assert [one for one in requested if not one.removeprefix("blob:").startswith((url, "data:"))] == []
     assert [one for one in messages if "401" not in one] == []

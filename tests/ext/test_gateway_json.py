@@ -437,6 +437,7 @@ async def test_the_page_needs_no_other_host_and_its_files_need_the_token():
         assert (refused.status_code, page.status_code, refused.text) == (401, 200, page.text)
         assert page.headers["content-security-policy"].startswith("default-src 'none'; script-src 'sha256-")
         assert "://" not in page.text
+        assert (await http.get("/docs/")).text == (await http.get("/docs/", headers=token)).text == page.text
         for name in ("swagger-ui-bundle.js", "swagger-ui.css"):
             assert (await http.get(f"/docs/{name}")).json()["code"] == "unauthenticated"
             assert "swagger-ui" in (await http.get(f"/docs/{name}", headers=token)).text

@@ -29,7 +29,7 @@ from rpcnet._core.addresses import HTTP_HOST, HTTP_NAME, is_own_host
 from rpcnet._util.hidden import hide_authorization
 from rpcnet.errors import ConfigError, Status
 
-from ._docs import PAGE, page
+from ._docs import PAGES, page
 from ._errors import HttpError, send_in_time
 
 PERMITTED = "rpcnet.permitted"
@@ -123,16 +123,19 @@ class Guard:
         self._hosts = listed(
             "host", hosts, re.compile(HTTP_NAME), "must be a name without a port, such as api.example.com"
         )
-        self._app = self._behind_token(app, ("GET", "POST"), (*_PROTOCOL_HEADERS, *_TRACE_HEADERS, *headers), docs=PAGE)
+        allowed_headers = (*_PROTOCOL_HEADERS, *_TRACE_HEADERS, *headers)
+        self._app = self._behind_token(app, ("GET", "POST"), allowed_headers, docs=PAGES)
 
-    def _behind_token(self, app: ASGIApp, methods: Sequence[str], headers: Sequence[str], docs: str | None) -> ASGIApp:
+    def _behind_token(
+        self, app: ASGIApp, methods: Sequence[str], headers: Sequence[str], docs: Sequence[str]
+    ) -> ASGIApp:
         """Wrap an application in CORS and in the check of the token.
 
         Args:
             app: the application.
             methods: the HTTP methods that CORS allows.
             headers: the request headers that CORS allows.
-            docs: the path of the documentation page, which asks its user for the token; None if there is no such page.
+            docs: the paths of the documentation page, which asks its user for the token; empty without it.
         """
         # CORS is the outer layer, because it must answer a browser's preflight, which has no token.
         checked = functools.partial(self._authenticate, app, docs)
@@ -140,7 +143,7 @@ class Guard:
 
     def around(self, app: ASGIApp) -> ASGIApp:
         """Put one of the user's own applications behind the same checks. Its responses get no security headers."""
-        checked = self._behind_token(app, ("*",), ("*",), docs=None)
+        checked = self._behind_token(app, ("*",), ("*",), docs=())
 
         async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
             if scope["type"] == "lifespan":
@@ -230,14 +233,14 @@ class Guard:
         return self._is_token(token) and scheme.lower() == "bearer"
 
     def _authenticate(
-        self, app: ASGIApp, docs: str | None, scope: Scope, receive: Receive, send: Send
+        self, app: ASGIApp, docs: Sequence[str], scope: Scope, receive: Receive, send: Send
     ) -> Awaitable[None]:
         """Pass a request to ``app`` if it has the token or needs none. Otherwise respond with 401."""
         if self._digest is not None and not self._is_authenticated(scope):
             challenge = {"www-authenticate": "Bearer"}
             error = HttpError(Status.UNAUTHENTICATED, "the token is missing or wrong", headers=challenge)
             refusal = self._refusal(error)  # This counts the refusal, even if the page is sent instead.
-            is_page = scope["method"] == "GET" and own_path(scope) == docs
+            is_page = scope["method"] == "GET" and own_path(scope) in docs
             # A browser cannot send a token when it opens the docs. So the page of the docs is the body of the 401, and
             # asks its user for the token.
             return (page(401, challenge) if is_page else refusal)(scope, receive, send)

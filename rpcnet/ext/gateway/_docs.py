@@ -25,11 +25,18 @@ from rpcnet.errors import Status
 from ._errors import HttpError
 
 PAGE = "/docs"
+PAGES = (PAGE, f"{PAGE}/")
 _TYPES = {"swagger-ui-bundle.js": "text/javascript", "swagger-ui.css": "text/css"}
-PATHS = frozenset({PAGE, *(f"{PAGE}/{name}" for name in _TYPES)})
+PATHS = frozenset({*PAGES, *(f"{PAGE}/{name}" for name in _TYPES)})
 
 _SCRIPT = """
 const form = document.querySelector("form"), note = document.querySelector("p");
+// All URLs are relative to the page, so its own URL must not end with a slash.
+history.replaceState(null, "", location.pathname.replace(/[/]$/, "") + location.search + location.hash);
+
+// The examples of Swagger UI ignore the `prefixItems` of a tuple, but have an element for each `anyOf` of `items`.
+const withItems = (_, schema) =>
+  Array.isArray(schema?.prefixItems) && !schema.items ? { ...schema, items: { anyOf: schema.prefixItems } } : schema;
 
 async function load(token) {
   const headers = token ? { authorization: `Bearer ${token}` } : {};
@@ -39,7 +46,8 @@ async function load(token) {
   form.hidden = failed?.status !== 401;
   note.textContent = failed && (token || form.hidden) ? (await failed.json()).message : "";
   if (failed) return;
-  const [spec, style, script] = await Promise.all([responses[0].json(), responses[1].blob(), responses[2].blob()]);
+  const [text, style, script] = await Promise.all([responses[0].text(), responses[1].blob(), responses[2].blob()]);
+  const spec = JSON.parse(text, withItems);
   const add = (name, attributes) => document.head.append(Object.assign(document.createElement(name), attributes));
   add("link", { rel: "stylesheet", href: URL.createObjectURL(style) });
   await new Promise((onload) => add("script", { src: URL.createObjectURL(script), onload }));
@@ -87,7 +95,7 @@ async def response_for(path: str) -> Response:
     Raises:
         HttpError: the package with the files is not installed.
     """
-    if path == PAGE:
+    if path in PAGES:
         return page()
     name = path.removeprefix(f"{PAGE}/")
     return Response(await asyncio.to_thread(_read, name), media_type=_TYPES[name])

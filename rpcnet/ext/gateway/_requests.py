@@ -61,6 +61,8 @@ _RARE_HEADERS = (b"content-encoding", b"connect-protocol-version")
 _TIMEOUT = re.compile(rb"[0-9]{1,10}")
 _CHARSET = re.compile(rb'(charset=("?)(utf-?8|(us-)?ascii)\2)?')
 """UTF-8, and ASCII as its subset."""
+_MAX_GZIP_MEMBERS = 100
+"""The rest of a body is copied after each member, so many empty members would take quadratic time."""
 
 
 def request_type(method: MethodSchema) -> str:
@@ -335,10 +337,22 @@ def _check_size(what: str, size: int, limit: int) -> None:
 
 
 def _decompress(body: bytearray, limit: int) -> bytes:
-    gzip = zlib.decompressobj(16 + zlib.MAX_WBITS)  # Adding 16 selects the gzip format.
+    """Return the content of a gzip file, which may consist of several members (RFC 1952, 2.2)."""
+    members: list[bytes] = []
+    size = 0
+    rest: bytes | bytearray = body
     with contextlib.suppress(zlib.error):
-        data = gzip.decompress(body, limit + 1)  # One byte beyond the limit is enough to detect a larger body.
-        _check_size("the decompressed body", len(data), limit)
-        if gzip.eof and not gzip.unused_data:
-            return data
+        for _ in range(_MAX_GZIP_MEMBERS):
+            gzip = zlib.decompressobj(16 + zlib.MAX_WBITS)  # Adding 16 selects the gzip format.
+            member = gzip.decompress(rest, limit - size + 1)  # One byte beyond the limit reveals a larger body.
+            size += len(member)
+            _check_size("the decompressed body", size, limit)
+            if not gzip.eof:
+                break
+            members.append(member)
+            rest = gzip.unused_data
+            if not rest:
+                return b"".join(members)
+        else:
+            raise InvalidInput(f"the body has more than {_MAX_GZIP_MEMBERS} gzip members")
     raise InvalidInput("the body is not valid gzip")
