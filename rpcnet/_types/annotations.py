@@ -48,7 +48,7 @@ from rpcnet.errors import ConfigError
 from .aliases import filled, without_alias
 from .annotation_cache import cached_by_identity, forget_annotations
 from .arrays import TypedArray
-from .betterproto_messages import is_betterproto_message, warn_of_lost_presence
+from .betterproto_messages import is_betterproto_message, reject_lost_presence
 from .constraints import Constraint, with_constraints
 from .custom_types import CUSTOM_TYPES, is_library_scalar, is_library_type, is_message_type
 from .delegation import (
@@ -671,7 +671,7 @@ def check_annotation(annotation: Any, where: str) -> None:
         raise ConfigError(f"{where}{error}") from None
     for part in all_parts:
         if part.form is Form.CLASS and is_betterproto_message(part.type):
-            warn_of_lost_presence(part.type, class_fields(part.type), where)
+            reject_lost_presence(part.type, class_fields(part.type), where)
 
 
 def _walk(

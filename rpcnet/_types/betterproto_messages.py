@@ -7,25 +7,21 @@ field, like any other dataclass, the receiver sets all its fields. So ``Delete(i
 The rules of this file:
 
 * The application may register such a class, although rpcnet could send it as a dataclass.
-* An unregistered class is still sent as a dataclass, because existing programs rely on those bytes and that contract.
-  It only gets a warning, and only if it can lose its meaning.
+* An unregistered class is refused if it could lose its meaning. Any other class is sent as a dataclass.
 * betterproto is never imported here.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import logging
 from collections.abc import Mapping
 from typing import Any
-from weakref import WeakSet
+
+from rpcnet.errors import ConfigError
 
 from .fields import Field
 
-logger = logging.getLogger("rpcnet.rpc")
-
 _LIBRARIES = ("betterproto", "betterproto2")
-_warned: WeakSet[type] = WeakSet()
 
 
 def is_betterproto_message(annotation: Any) -> bool:
@@ -34,18 +30,15 @@ def is_betterproto_message(annotation: Any) -> bool:
     return any(base.__name__ == "Message" and base.__module__ in _LIBRARIES for base in bases)
 
 
-def warn_of_lost_presence(cls: type, fields: Mapping[str, Field], where: str) -> None:
-    """Warn once if a class of messages, which is sent as a dataclass with these fields, can change its meaning."""
-    if cls in _warned or not any(_has_hidden_presence(field, fields) for field in dataclasses.fields(cls)):
-        return
-    _warned.add(cls)
-    logger.warning(
-        "%(where)s: the betterproto message %(name)s is sent as a plain dataclass, so its receiver cannot tell which "
-        "member of a oneof is set, or whether a nested message is absent. In every program that uses it, call "
-        "rpcnet.register_type(%(name)s, sent_as=bytes, encode=bytes, decode=%(name)s.FromString) before the services "
-        "are declared. That changes the contract",
-        {"where": where, "name": cls.__name__},
-    )
+def reject_lost_presence(cls: type, fields: Mapping[str, Field], where: str) -> None:
+    """Raise ``ConfigError`` if a class of messages would change its meaning as a dataclass with these fields."""
+    if any(_has_hidden_presence(field, fields) for field in dataclasses.fields(cls)):
+        name = cls.__name__
+        raise ConfigError(
+            f"{where}: the fields of the betterproto message {name} do not show which member of a oneof is set, or "
+            "whether a nested message is absent. Before the services are declared, call "
+            f"rpcnet.register_type({name}, sent_as=bytes, encode=bytes, decode={name}.FromString)"
+        )
 
 
 def _has_hidden_presence(field: dataclasses.Field[Any], fields: Mapping[str, Field]) -> bool:

@@ -70,6 +70,13 @@ def is_typed_dict(cls: Any) -> bool:
     return issubclass(cls, dict) and hasattr(cls, "__total__")
 
 
+def forbids_unknown_fields(cls: Any) -> bool:
+    """Return whether a class tells pydantic or msgspec to refuse the fields that it does not declare."""
+    if hasattr(cls, "__struct_fields__"):
+        return bool(cls.__struct_config__.forbid_unknown_fields)
+    return bool(config_of(cls).get("extra") == "forbid")
+
+
 def same_classes(cls: type) -> tuple[type, ...]:
     """Return the other classes that are accepted for a class: ``Page`` for the pydantic model ``Page[int]``."""
     origin = getattr(cls, "__pydantic_generic_metadata__", {}).get("origin")

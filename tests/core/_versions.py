@@ -238,7 +238,9 @@ class Version:
 
 
 def check(client: Version, server: Version) -> None:
-    found = differences(client.description, server.description)
+    # A replaced member of an enum is incompatible although its calls would succeed.
+    problems = differences(client.description, server.description)
+    found = [problem for problem in problems if "would arrive" not in problem]
     towards = [problem for problem in found if "parameter 'p0'" in problem]
     back = [problem for problem in found if "the result" in problem]
     pair = f"{show(client.annotation)} at the client, {show(server.annotation)} at the server"

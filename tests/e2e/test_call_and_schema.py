@@ -328,7 +328,7 @@ def test_a_member_whose_version_accepts_the_arguments_is_selected(run: Runner) -
             assert (
                 "if a client with the version on old calls that on new:\n"
                 "  incompatible: shop.clear: parameter 'mode': Mode.ARCHIVE is 2 at the client and 3 at the server\n"
-                "  warning: shop.close: parameter 'dry_run' arrives as 'force' at the server\n"
+                "  incompatible: shop.close: parameter 'dry_run' would arrive as 'force' at the server\n"
             ) in changed
             left = run("leave", "--node", "new", *join)
             assert (left.code, left.said) == (0, "left\n")

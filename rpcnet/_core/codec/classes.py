@@ -12,6 +12,7 @@ The rules of this file:
 * An object arrives equal to the object that was sent, or it is rejected; see ``rebuilding.py``.
 * The sender rejects objects of subclasses, because their additional fields would be lost.
 * Unknown fields are ignored, and fields with defaults may be missing, so classes can grow while old and new nodes talk.
+  Only a class that forbids unknown fields refuses them.
 * A pydantic model remembers which fields were set. If it sends fields that were never set, it lists their names under
   one more key, ``UNSET_KEY``, so that the receiver can mark them as unset again.
 * An *open* class accepts *extra* fields, which it does not declare. They are sent after the declared fields, and the
@@ -29,7 +30,7 @@ from typing import Any
 from rpcnet._types.annotations import fields_of
 from rpcnet._types.fields import EXTRA_KEY, UNSET_KEY, Field, Model
 from rpcnet._types.levels import Annotation
-from rpcnet._types.models import explain, is_typed_dict, model_of, same_classes
+from rpcnet._types.models import explain, forbids_unknown_fields, is_typed_dict, model_of, same_classes
 from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet._types.rows import is_row_class, row_problem
 
@@ -37,7 +38,7 @@ from .bulky import Bulky
 from .cbor import TooLarge
 from .copies import Copier
 from .rebuilding import DELEGATED_REMEDY, Rebuilder
-from .scalars import Conversion, Mismatch, Pack, without_state
+from .scalars import Conversion, Mismatch, Pack, Unpack, without_state
 
 
 def class_conversion(
@@ -62,6 +63,8 @@ def class_conversion(
     members = list(zip(fields.values(), conversions, strict=True))
     pack = _packer(cls, members, extra, model, rebuilder)
     unpack = _unpacker(cls, members, extra, model, rebuilder)
+    if forbids_unknown_fields(cls):
+        unpack = _strict_unpacker(cls, fields, unpack)
     if is_row_class(cls):
         pack = _row_packer(cls, fields, pack)
     if is_root_model(cls):  # A pydantic RootModel is sent as the value of its only field, `root`.
@@ -281,6 +284,23 @@ def _unpacker(
             raise _refusal(cls, error) from None
 
     return unpack
+
+
+def _strict_unpacker(cls: type, fields: Mapping[str, Field], unpack: Unpack) -> Unpack:
+    """Wrap the ``unpack`` of a class, so that it refuses unknown fields."""
+    known = frozenset((*fields, UNSET_KEY))
+
+    def unpack_known(value: Any, _: Any) -> Any:
+        if type(value) is dict and not known.issuperset(value):
+            raise unknown_field(cls, next(key for key in value if key not in known))
+        return unpack(value, None)
+
+    return unpack_known
+
+
+def unknown_field(cls: type, key: object) -> Mismatch:
+    """Return the error with which a class refuses a field that it does not declare."""
+    return Mismatch(f"{cls.__name__} forbids unknown fields", f".{key!s:.40}")
 
 
 def _plain_dict(cls: type, value: Any) -> dict[Any, Any]:

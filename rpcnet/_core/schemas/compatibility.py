@@ -10,17 +10,18 @@ The rules of this file:
 * The reader must accept everything that the writer may send, by the rules of ``codec/method_codec.py`` and
   ``codec/conversion.py``. It may accept more. Types are compared by their encoding: a date or an enum can be read as
   ``str``, and an int as a float.
-* Arguments have positions on the wire, not names. A parameter may be renamed, but two parameters that both sides know
-  must not be swapped.
+* Arguments have positions on the wire, not names. So a position must have the same name on both sides: a renamed
+  parameter cannot be told from a replaced one.
 * A parameter that only one side knows must be optional on that side. A server that does not know a parameter rejects
   the calls that use it.
 * A field that only the reader knows must be optional. A field that only the writer knows is ignored.
 * The members of some unions are sent as ``[name, value]``. Such a union does not match one of its members alone.
 * Two protobuf messages must have the same full name. Their fields are not compared, because protobuf has its own rules
   for changing them. A message also matches ``bytes``, because the other side may have registered its class as bytes.
-* An enum member is sent as its value, so a member that both sides know must have the same value on both.
-* Some changes are allowed, but may change what a value means: a renamed parameter or enum member, a field that the
-  reader ignores, another default, another type with the same encoding. Each gives a warning.
+* An enum member is sent as its value. So a name that both sides know must have the same value on both, and a value
+  that both sides know must have a name in common.
+* Some changes are allowed, but may change what a value means: a field that the reader ignores, another default, another
+  type with the same encoding. Each gives a warning.
 * An error that only one side declares is compatible, because the client still gets its status. If both sides declare an
   error, the client must be able to read its fields.
 * A description comes from a peer, so the work only grows with its length, and at most ``MAX_PROBLEMS`` are reported.
@@ -203,7 +204,7 @@ class _Comparison:
                 if taken[index].required and not parameter.required:
                     self._add_problem(f"{path} may be left out by the client, the server requires it")
                 if taken[index].name != parameter.name:
-                    self._warn(f"{path} arrives as {taken[index].name!r} at the server")
+                    self._add_problem(f"{path} would arrive as {taken[index].name!r} at the server")
                 if not parameter.required:
                     self._defaults(path, parameter, taken[index])
                 self.compare(path, parameter.type, taken[index].type)
@@ -315,13 +316,19 @@ class _Comparison:
         writer = self._writer.who
         reader = self._reader.who
         names = {value: name for name, value in reversed(known.items())}  # If a value has several names, the first.
-        for name, value in self._writer.named(written).values.items():
+        sent = self._writer.named(written).values
+        # A renamed member keeps its meaning if one side has both names for it, as with `NEW = OLD = 1`.
+        agreed = {value for name, value in sent.items() if name in known}
+        for name, value in sent.items():
             member = f"{path}: {written.name}.{name}"
             if known.get(name, value) != value:  # The reader has this name with another value.
                 self._add_problem(f"{member} is {value!r:.60} at the {writer} and {known[name]!r:.60} at the {reader}")
-            elif name not in known:
-                arrives = f"{read.name}.{names[value]}" if value in names else f"{value!r:.60}, without a name,"
-                self._warn(f"{member} arrives as {arrives} at the {reader}")
+            elif value in agreed:
+                continue
+            elif value in names:
+                self._add_problem(f"{member} would arrive as {read.name}.{names[value]} at the {reader}")
+            else:
+                self._warn(f"{member} arrives as {value!r:.60}, without a name, at the {reader}")
 
     def _lists(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
         """Do the work of ``_compare_same_kind`` for lists, sets and tuples."""

@@ -2,6 +2,7 @@
 
 import dataclasses
 import datetime as dt
+import re
 
 import cbor2
 import pytest
@@ -34,39 +35,34 @@ def with_nested_message():
     return message_class(page=(Page, betterproto.message_field(1)))
 
 
-def test_a_registered_message_keeps_its_meaning_without_a_warning(caplog):
+def test_a_registered_message_keeps_its_meaning():
     request = with_oneof()
     rpcnet.register_type(request, sent_as=bytes, encode=bytes, decode=request.FromString)
     check_annotation(list[request], "here")
     (received,) = round_trip(list[request], [request(id=0)])
     assert betterproto.which_one_of(received, "target") == ("id", 0)
-    assert not caplog.records
 
 
 @pytest.mark.parametrize("make_class", [with_oneof, with_nested_message])
-def test_an_unregistered_message_that_can_change_its_meaning_gets_one_warning(make_class, caplog):
+def test_an_unregistered_message_that_could_change_its_meaning_is_refused(make_class):
     request = make_class()
+    remedy = "rpcnet.register_type(Request, sent_as=bytes, encode=bytes, decode=Request.FromString)"
+    with pytest.raises(rpcnet.ConfigError, match=rf"^Store\.apply: .* {re.escape(remedy)}$"):
 
-    @rpcnet.service
-    class Store:
-        @rpcnet.rpc
-        def apply(self, requests: list[request]) -> request: ...
-
-    (message,) = caplog.messages
-    assert message.startswith("Store.apply: ")
-    assert "rpcnet.register_type(Request, sent_as=bytes, encode=bytes, decode=Request.FromString)" in message
+        @rpcnet.service
+        class Store:
+            @rpcnet.rpc
+            def apply(self, requests: list[request]) -> None: ...
 
 
-def test_a_message_whose_fields_say_everything_gets_no_warning(caplog):
+def test_a_message_whose_fields_say_everything_is_accepted():
     request = message_class(
         pages=(list[Page], betterproto.message_field(1)),
         at=(dt.datetime, betterproto.message_field(2)),
         limit=(int | None, betterproto.message_field(3, wraps=betterproto.TYPE_INT32)),
     )
     check_annotation(request, "here")
-    assert not caplog.records
 
 
-def test_an_unregistered_message_is_still_sent_as_a_dataclass():
-    request = with_oneof()
-    assert cbor2.loads(codec(result=request).encode_result(request(id=7))) == {"id": 7, "older_than": 0}
+def test_such_a_message_is_sent_as_a_dataclass():
+    assert cbor2.loads(codec(result=Page).encode_result(Page(size=7))) == {"size": 7}

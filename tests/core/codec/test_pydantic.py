@@ -19,6 +19,7 @@ from typing import Annotated, Any, Generic, Literal, NewType, Self, TypeVar
 from zoneinfo import ZoneInfo
 
 import cbor2
+import msgspec
 import numpy as np
 import pydantic
 import pytest
@@ -710,3 +711,23 @@ def test_input_without_the_class_has_its_inner_objects_converted_once(takes_name
 
     order = received(Order, {"first_line": {"price": 9}, "total": 0})
     assert (order.first_line.price, order.total) == (18, 18)
+
+
+class StrictModel(BaseModel, extra="forbid"):
+    cents: int
+
+
+@pydantic.dataclasses.dataclass(config={"extra": "forbid"})
+class StrictDataclass:
+    cents: int
+
+
+class StrictStruct(msgspec.Struct, forbid_unknown_fields=True):
+    cents: int
+
+
+@pytest.mark.parametrize("cls", [StrictModel, StrictDataclass, StrictStruct])
+def test_a_class_that_forbids_unknown_fields_refuses_a_new_field(cls: Any) -> None:
+    assert received(list[cls], [{"cents": 5}]) == [cls(cents=5)]
+    with pytest.raises(InvalidArgument, match=r"\[0\]\.dry_run: Strict\w+ forbids unknown fields"):
+        received(list[cls], [{"cents": 5, "dry_run": True}])

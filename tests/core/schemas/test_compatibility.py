@@ -157,9 +157,9 @@ def test_a_parameter_that_only_one_side_requires_is_named() -> None:
     ]
 
 
-def test_parameters_may_be_renamed_but_not_swapped() -> None:
+def test_parameters_may_be_neither_renamed_nor_swapped() -> None:
     one, two, other = Parameter("low", int), Parameter("high", int), Parameter("top", int)
-    assert found(method(one, two), method(one, other)) == []
+    assert found(method(one, two), method(one, other)) == ["parameter 'high' would arrive as 'top' at the server"]
     assert found(method(one, two), method(two, one)) == [
         "parameter 'low' is number 1 at the client and number 2 at the server",
         "parameter 'high' is number 2 at the client and number 1 at the server",

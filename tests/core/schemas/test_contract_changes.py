@@ -253,7 +253,6 @@ def test_a_member_that_the_reader_lacks_is_named(base: Any, value: str) -> None:
 @pytest.mark.parametrize(
     ("client", "server", "warning"),
     [
-        (action("KEEP ARCHIVE"), action("KEEP DELETE"), ": Action.ARCHIVE arrives as Action.DELETE at the server"),
         (
             action("A B", enum.IntFlag),
             action("A", enum.IntFlag),
@@ -285,10 +284,18 @@ def test_an_allowed_change_of_meaning_gives_a_warning(client: Any, server: Any, 
     assert found.warnings[0].startswith(f"S.m: parameter 'p'{warning}")
 
 
-def test_a_renamed_parameter_and_another_default_give_warnings() -> None:
-    client, server = method(Parameter("dry_run", bool, default=True)), method(Parameter("force", bool, default=False))
+@pytest.mark.parametrize("base", [enum.Enum, enum.IntEnum, enum.Flag, enum.IntFlag])
+def test_a_replaced_member_is_incompatible_unless_one_side_has_both_names(base: Any) -> None:
+    old, new = action("KEEP ARCHIVE", base), action("KEEP DELETE", base)
+    problem = "S.m: parameter 'p': Action.ARCHIVE would arrive as Action.DELETE at the server"
+    assert compared(old, new).problems == [problem]
+    renamed = action({"KEEP": 1, "STORE": 2, "ARCHIVE": 2}, base)
+    assert compared(old, renamed) == compared(renamed, old) == Changes([], [])
+
+
+def test_another_default_gives_a_warning() -> None:
+    client, server = (method(Parameter("dry_run", bool, default=default)) for default in (True, False))
     assert changes(client, server).warnings == [
-        "S.m: parameter 'dry_run' arrives as 'force' at the server",
         "S.m: parameter 'dry_run': its default is True at the client and False at the server, whose default applies",
     ]
 

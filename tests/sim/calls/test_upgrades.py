@@ -279,12 +279,12 @@ def test_a_change_that_may_alter_a_meaning_is_logged_once(caplog: pytest.LogCapt
     @rpcnet.service(name="disk")
     class Before:
         @rpcnet.rpc
-        async def clean(self, dry_run: bool) -> str: ...
+        async def clean(self, dry_run: bool = True) -> str: ...
 
     @rpcnet.service(name="disk")
     class After:
         @rpcnet.rpc
-        async def clean(self, force: bool) -> str:
+        async def clean(self, dry_run: bool = False) -> str:
             return name()
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -296,4 +296,4 @@ def test_a_change_that_may_alter_a_meaning_is_logged_once(caplog: pytest.LogCapt
     run(scenario, seed=0, limit=300)
     [logged] = [record for record in caplog.records if "dry_run" in record.getMessage()]
     assert logged.levelname == "WARNING"
-    assert logged.getMessage().endswith("version of disk.clean: parameter 'dry_run' arrives as 'force' at the server")
+    assert "version of disk.clean: parameter 'dry_run': its default is True at the client" in logged.getMessage()
