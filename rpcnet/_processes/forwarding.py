@@ -124,7 +124,7 @@ class Forwarder:
             return False
         key_bucket, _ = call.affinity
         owner = self.pool.keys.fixed_owner(self._route.service, key_bucket)
-        return owner is not None and owner is not call.process  # Without an owner, any process may serve the key.
+        return owner is not None and owner is not call.process
 
     def invoking(self, capture: Capture[T]) -> Invoke[T]:
         """Return a function that passes a call on in a task.

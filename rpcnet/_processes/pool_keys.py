@@ -5,10 +5,12 @@ places that the supervisor keeps filled with processes (``pool_seat.py``).
 
 The rules of this file:
 
-* The *owner* of a key is the first process in that order that is ready for the service. A process that is *stalled*,
-  which means that it starts none of its waiting calls, keeps its keys for ``KEYS_STAY`` seconds.
-* If the owner has too many calls, a call *spills over* to the next process in the order that has room.
-* The order of a key changes if its ``@loaded`` value keeps being evicted in its owner; see ``placement.py``.
+* The *owner* of a key is the first process in that order that is ready for the service.
+* A *strict* key, which never spills over, has its state only in its owner. So its calls wait while the owner is frozen,
+  and during the first start of its seat. The key only goes to the next process while its own has ended or is not ready.
+* Any other key leaves a process that has been *stalled*, and so has started none of its waiting calls, for
+  ``KEYS_STAY`` seconds. If the owner has too many calls, a call *spills over* to the next process that has room.
+* The order of such a key changes if its ``@loaded`` value keeps being evicted in its owner; see ``placement.py``.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ import trio
 
 from rpcnet._core.balancing.affinity import first_uncrowded, process_order
 from rpcnet._core.balancing.ejections import KEYS_STAY
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._services.keys import NEVER
 
 from .placement import Placement
@@ -27,6 +30,14 @@ from .pool_seat import Seat
 from .process import State, WorkerProcess
 
 log = logging.getLogger("rpcnet.node")
+
+
+def has_strict_key(call: IncomingCall) -> bool:
+    """Return whether a call has a key that never spills over."""
+    if call.affinity is None:
+        return False
+    _, spill_over = call.affinity
+    return spill_over == NEVER
 
 
 class PoolKeys:
@@ -37,9 +48,11 @@ class PoolKeys:
         self._placement = Placement(len(seats))
         self._room_since: dict[WorkerProcess, dict[str, float]] = {}
         """Since when the cache of each ``@loaded`` method has had room in each process."""
+        self.strict_services: set[str] = set()
+        """The services that have had a call with a strict key."""
 
     def choose(self, service: str, key_bucket: int, spill_over: int) -> WorkerProcess | None:
-        """Return the process for a call with a key; None if all processes are down, not ready, or long stalled.
+        """Return the process for a call with a key; None if no process that may have the key can take the call now.
 
         Args:
             service: the name of the service.
@@ -47,10 +60,10 @@ class PoolKeys:
             spill_over: how crowded a process must be for the call to spill over to the next one, or ``NEVER``.
         """
         if spill_over == NEVER:
-            order = process_order(key_bucket, len(self._seats))  # Such a key never moves.
-        else:
-            order = self._placement.order(service, key_bucket)
-        candidates = self._candidates(service, order)
+            self.strict_services.add(service)
+            owner = self.fixed_owner(service, key_bucket)
+            return None if owner is None or owner.is_frozen else owner
+        candidates = self._candidates(service, self._placement.order(service, key_bucket))
         if service in self._placement.shortages:
             # A key of this service is evicted again and again, and no cache had room for it (see `move`). A call that
             # spills over would evict another key's value, so it may only go to a process with room to spare.
@@ -69,11 +82,22 @@ class PoolKeys:
         return candidates[position]
 
     def fixed_owner(self, service: str, key_bucket: int) -> WorkerProcess | None:
-        """Return the process that owns a key which never spills over; None if no process can own it now."""
-        return self.choose(service, key_bucket, NEVER)
+        """Return the process that owns a strict key; None if its first start has not ended, or if no process runs."""
+        last_resort = None  # If no process is ready for the service, the first running process has the key.
+        for index in process_order(key_bucket, len(self._seats)):
+            seat = self._seats[index]
+            if seat.finished_starts == 0:
+                return None  # Another process would lose the key, and its state, in a moment.
+            process = seat.current
+            if process is None or process.state is not State.READY:
+                continue
+            if service not in process.not_ready:
+                return process
+            last_resort = last_resort or process
+        return last_resort
 
     def _candidates(self, service: str, order: Sequence[int]) -> list[WorkerProcess]:
-        """Return the processes that may own keys of a service, in the given order of their seats."""
+        """Return the processes that may get keys that spill over, in the given order of their seats."""
         candidates = []
         for index in order:
             process = self._seats[index].current

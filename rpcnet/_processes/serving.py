@@ -356,7 +356,7 @@ class ProcessServer:
             max_woken=1,  # so that few calls are claimed if one of them takes the GIL or crashes
         )
 
-    def _claim(self, call: IncomingCall, _: Handler | None) -> None:
+    def _claim(self, call: IncomingCall, handler: Handler | None) -> None:
         """Read the claim of a call that is about to start, or raise the error with which the call is refused."""
         # An executor's process records the progress of its call in a *journal*, which the node reads after a crash. The
         # node must not take the journal of the previous call for this call's.
@@ -366,7 +366,12 @@ class ProcessServer:
         # This call is only refused now, and not on its arrival, because claims must be read in their order.
         if self._unmapped and call in self._unmapped:
             raise ResourceExhausted(self._unmapped[call], never_ran=True)
-        self._wear.count_call()
+        if handler is not None and handler.definition.end_if_moved and not handler.definition.concurrency:
+            # A replacement ends such calls, and they all come again. Counted at their start, they would wear out each
+            # successor immediately. Jobs are still counted then, because ``max_calls`` is exact for them.
+            call.on_end = lambda _: self._wear.count_call()
+        else:
+            self._wear.count_call()
 
     def _take(self, frames: list[Frame]) -> None:
         """Handle the frames that have arrived from the node."""
@@ -436,6 +441,8 @@ class ProcessServer:
         self._claims.drop(header_of(call).claim)  # If the call never started, its claim may still be in the pipe.
         if call.stream is not None:
             call.stream.abort()
+        if call.on_end is not None:
+            call.on_end(call)
         return self._socket
 
 

@@ -33,10 +33,10 @@ Choosing a process:
   other processes.
 * A job waits in the node until a process has room for it (``takers.py``, ``jobs.py``). If ``max_running_handlers`` is
   at most the number of processes, every call waits for a process that has no other call.
-* Each key has its own order of preference among the processes (``pool_keys.py``). Its call goes to the first process in
-  that order that does not have too many calls. The call waits out a short stall, because its state is in that process.
-* A frozen process does not count as ready. If no other process can take its waiting calls and another node is ready,
-  these calls go back to their callers.
+* A call with a key goes to the key's owner (``pool_keys.py``), and waits out a short stall there. If the key is
+  *strict*, so that it never spills over, the call also waits for a frozen owner, here in the node.
+* A frozen process does not count as ready, except for a service with strict keys. If no other process can take its
+  waiting calls and another node is ready, these calls go back to their callers.
 
 Replacing a process:
 
@@ -98,7 +98,7 @@ from .jobs import PoolJobs, Retry
 from .json_descriptions import JsonDescriptions
 from .launching import Launcher, spawn
 from .logs import log_levels
-from .pool_keys import PoolKeys
+from .pool_keys import PoolKeys, has_strict_key
 from .pool_seat import Seat
 from .process import Route, SentCall, State, StopLimits, WorkerProcess, why_not_started
 from .process_socket import Message
@@ -412,8 +412,11 @@ class PoolSupervisor:
         self._review_keys()
         if self._is_executor:
             self._offer_slots()  # Callers should hear of a successor as soon as the old process has ended.
-        serving = [process for process in self._processes if process.state is State.READY and not process.is_frozen]
+        running = [process for process in self._processes if process.state is State.READY]
+        unfrozen = [process for process in running if not process.is_frozen]
         for name, was_ready in self._ready.items():
+            # A node that is not ready loses its keys, although a frozen process still has their state.
+            serving = running if name in self.keys.strict_services else unfrozen
             is_ready = any(name not in process.not_ready for process in serving)
             self._ready[name] = is_ready
             if is_ready != was_ready:
@@ -751,6 +754,8 @@ class PoolSupervisor:
             return process
         self._waiting[route.service] += 1
         try:
+            if has_strict_key(call):
+                return await self._wait_for_owner(route, call)
             retry = self._jobs.retry_of(route, call)
             if retry is not None:
                 process = await self._wait_for_untried(call, retry)
@@ -767,6 +772,8 @@ class PoolSupervisor:
         process = None
         if call.affinity:  # The call has a key.
             process = self.keys.choose(route.service, *call.affinity)
+            if process is None and has_strict_key(call):
+                return None
         if process is None:
             process = self._jobs.least_busy(route, self._jobs.retry_of(route, call))
         return None if process is None else self._count_call(process)
@@ -784,6 +791,16 @@ class PoolSupervisor:
         self._jobs.on_end(process, job, error)
         if self._room:
             self._room.unpark_all()
+
+    async def _wait_for_owner(self, route: Route, call: IncomingCall) -> WorkerProcess:
+        """Wait until the owner of a strict key can take a call, or raise ``Unavailable``."""
+        timeout = self.config.rpc.queue_timeout
+        with trio.move_on_after(DEFAULT_QUEUE_TIMEOUT if timeout is None else timeout):
+            while not self._draining.is_set():
+                await self._room.park()
+                if process := self.choose_now(route, call):
+                    return process
+        raise Unavailable("the worker process that owns the key is blocked or is not running", never_ran=True)
 
     async def _wait_for_untried(self, call: IncomingCall, retry: Retry) -> WorkerProcess | None:
         """Wait for a process in which a job has not failed yet; return None if there is none in time.

@@ -52,7 +52,7 @@ class Wear:
         """
 
     def count_call(self) -> None:
-        """Count a call that starts."""
+        """Count a call towards ``max_calls``."""
         self._calls += 1
         if self._calls == self._max_calls:
             self._wear_out(f"it has started {self._calls} calls", is_warning=False)

@@ -157,11 +157,11 @@ async def spill_over_in_a_gateway(address):
 
 @pytest.mark.release
 @pytest.mark.trio
-async def test_calls_go_to_the_next_process_while_the_owner_is_crowded_not_ready_stalled_or_gone(signs, monkeypatch):
+async def test_calls_spill_over_while_their_process_is_crowded_not_ready_stalled_or_gone(signs, monkeypatch):
     owner, second, _ = process_order(bucket_of("hot"), 3)
     workers = pool(3)
     async with serving(workers) as (node, _):
-        rooms = node.stub(Rooms)
+        rooms = rpcnet.ClusterClient(node, balancing=rpcnet.ConsistentHash(spill_over=2)).stub(Rooms)
 
         async def idle():
             await until(lambda: not any(process.calls for process in node.statistics().processes))
