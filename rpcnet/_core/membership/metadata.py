@@ -21,7 +21,7 @@ The rules of this file:
 from __future__ import annotations
 
 import struct
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from hashlib import blake2b
 from types import MappingProxyType
 from typing import TYPE_CHECKING
@@ -74,6 +74,24 @@ def size_of(digest: bytes) -> int:
     """Return the size of the body with this digest."""
     (size,) = _SIZE.unpack_from(digest)
     return int(size)
+
+
+def fetch_batches(digests: Iterable[bytes], max_body_bytes: int) -> list[list[bytes]]:
+    """Divide digests among requests. Leave out repetitions, and the bodies for which a store would have no room."""
+    batches: list[list[bytes]] = []
+    batch_bytes = 0
+    free_bytes = _MAX_STORE_BYTES
+    for digest in dict.fromkeys(filter(None, digests)):
+        size = size_of(digest)
+        if not MAX_INLINE_BYTES < size <= min(max_body_bytes, free_bytes):
+            continue
+        if not batches or len(batches[-1]) == MAX_BODIES or batch_bytes + size > MAX_FETCH_BYTES:
+            batches.append([])
+            batch_bytes = 0
+        batches[-1].append(digest)
+        batch_bytes += size
+        free_bytes -= size
+    return batches
 
 
 @attrs.frozen

@@ -22,6 +22,8 @@ The rules of this file:
 * At first, a joining node only reads the seed's records. If they contain a live node with the same name at another
   address, that node is contacted directly. If it answers, this node does not join, and has disturbed nothing. Only
   after this check does the node send its own record.
+* A record has only a digest of large tags and services. The node reads them from the seed before it uses any record.
+  Otherwise its first calls would overlook those members, and send their keys to other nodes.
 * With the first answer, the node also takes over the seed's key ring if that is newer (``_net/key_exchange.py`` does
   that). So it can decrypt the cluster's datagrams from the moment at which other nodes know it.
 * After the join, :class:`SeedTask` queries the sources every ``heal_interval``, plus or minus a fifth. Membership
@@ -39,9 +41,10 @@ import attrs
 import trio
 from trio.lowlevel import enable_ki_protection
 
-from rpcnet._core.membership.exchanges import AskerExchange, EmptyView, ReceivedRecord
+from rpcnet._core.membership.exchanges import AskerExchange, EmptyView, ReceivedRecord, decode_bodies, encode_fetch
 from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.messages import MessageError
+from rpcnet._core.membership.metadata import Body, fetch_batches
 from rpcnet._core.signals import SeedsResolved
 from rpcnet._net.addresses import format_address, parse_address
 from rpcnet._net.endpoint import Endpoint, Pause
@@ -295,6 +298,7 @@ class Joiner:
         listing = AskerExchange.listen(EmptyView(), max_records=self._config.gossip.max_members)
         received = await self._run_exchange(listing, seed)
         await self._check_name([item.record for item in received])
+        received = await self._with_large_tags(received, seed)
 
         # Give the records to the membership task, and wait until it has processed them. If its inbox is full, the
         # records are dropped, and there is nothing to wait for.
@@ -317,6 +321,26 @@ class Joiner:
                 raise JoinError(f"sent an invalid answer: {error}") from error
             heard += exchange.records  # These are only the records of the latest reply.
         return heard
+
+    async def _with_large_tags(self, received: list[ReceivedRecord], seed: str) -> list[ReceivedRecord]:
+        """Fill in the tags and services of the records that only have their digest, as far as the seed knows them."""
+        digests = [item.record.digest for item in received if item.record.is_present]
+        bodies: dict[bytes, Body] = {}
+        for batch in fetch_batches(digests, self._config.gossip.max_metadata_bytes):
+            reply = await self._endpoint.membership.exchange(seed, encode_fetch(batch))
+            try:
+                bodies |= decode_bodies(reply, batch)
+            except MessageError as error:
+                raise JoinError(f"sent an invalid answer: {error}") from error
+        completed = []
+        for item in received:
+            body = bodies.get(item.record.digest)
+            if body is None:
+                completed.append(item)
+            else:
+                record = attrs.evolve(item.record, tags=body.tags, services=body.services)
+                completed.append(attrs.evolve(item, record=record))
+        return completed
 
     async def _check_name(self, records: list[MemberRecord]) -> None:
         """Raise ``NameConflict`` if the records contain another node with this node's name, and that node answers."""

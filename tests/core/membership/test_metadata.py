@@ -13,7 +13,16 @@ import pytest
 from rpcnet._core.membership.members import MAX_INLINE_BYTES, MemberRecord, encode_metadata
 from rpcnet._core.membership.message_codec import DIGEST_BYTES
 from rpcnet._core.membership.messages import MessageError
-from rpcnet._core.membership.metadata import MAX_BODIES, MAX_FETCH_BYTES, Body, Fetch, MetadataStore, digest_of, size_of
+from rpcnet._core.membership.metadata import (
+    MAX_BODIES,
+    MAX_FETCH_BYTES,
+    Body,
+    Fetch,
+    MetadataStore,
+    digest_of,
+    fetch_batches,
+    size_of,
+)
 
 LIMIT = 64 << 10
 PEERS = [f"{number:032x}" for number in range(1, 6)]
@@ -380,3 +389,15 @@ def test_the_number_of_remembered_silent_nodes_is_bounded() -> None:
     for number in range(200):
         asker.failed(Fetch(f"{number:032x}", ()), 0.0)
     assert list(asker._silent) == [f"{number:032x}" for number in range(200 - 64, 200)]
+
+
+def test_a_joining_node_asks_for_each_body_once_in_requests_that_keep_the_limits() -> None:
+    def announced(count: int, size: int) -> list[bytes]:
+        return [size.to_bytes(4) + number.to_bytes(DIGEST_BYTES - 4) for number in range(count)]
+
+    small = announced(MAX_BODIES + 1, 600)
+    unwanted = [b"", *announced(1, MAX_INLINE_BYTES), *announced(1, LIMIT + 1)]
+    assert fetch_batches([*unwanted, *small, *small], LIMIT) == [small[:-1], small[-1:]]
+    batches = fetch_batches(announced(2000, LIMIT), LIMIT)
+    assert max(sum(map(size_of, batch)) for batch in batches) == MAX_FETCH_BYTES
+    assert sum(map(len, batches)) * LIMIT == 64 << 20

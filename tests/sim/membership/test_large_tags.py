@@ -146,3 +146,15 @@ def test_a_selector_admits_no_member_before_its_tags_have_arrived(role: str, mon
                     await caller.stub(Staff).export()
 
     run(scenario)
+
+
+@pytest.mark.medium
+def test_a_node_knows_the_large_tags_of_all_members_as_soon_as_it_has_joined() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        nodes = await cluster.start(3, tags=lambda name: {**LARGE, "who": name})
+        for node in nodes:
+            await everybody_sees(nodes, node.name, {**LARGE, "who": node.name})
+        (late,) = await cluster.start(1)
+        assert [tags(late, node.name).get("who") for node in nodes] == [node.name for node in nodes]
+
+    run(scenario)
