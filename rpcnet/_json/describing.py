@@ -58,6 +58,7 @@ from rpcnet._types.levels import Annotation, sent_literal, strip
 from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet.service import MethodDefinition, Parameter, ServiceDefinition
 
+from .keys import describe_key
 from .keywords import constrained, notes_of
 from .layouts import JsonField, Layout, json_classes, layout_of, may_hide, own_doc
 from .libraries import (
@@ -153,6 +154,7 @@ class _Describer:
             aliases=aliases,
             as_json=tuple(as_json),
             doc=inspect.cleandoc(method.doc),
+            key=describe_key(method),
         )
 
     def _whole(self, method: MethodDefinition, annotation: Any, written: Any, *, is_input: bool) -> tuple[Schema, bool]:

@@ -39,6 +39,8 @@ from rpcnet.service import MethodDefinition, Parameter, definition_of
 from .bodies import DATA, embed, embedded, head_of
 from .codecs import VariantCodec
 from .invalid import InvalidInput
+from .keys import KeyReader
+from .services import JsonKey
 from .styles import Style
 from .text import json_data
 from .values import Values
@@ -61,7 +63,13 @@ class JsonText:
 
 
 def json_contract(
-    description: Mapping[str, Any], style: Style, as_json: Collection[str], *, values: Values, parses: bool
+    description: Mapping[str, Any],
+    style: Style,
+    as_json: Collection[str],
+    *,
+    values: Values,
+    parses: bool,
+    key: JsonKey | None = None,
 ) -> type:
     """Return a service class with one method, whose stubs make JSON calls.
 
@@ -71,14 +79,19 @@ def json_contract(
         as_json: the parameters, including the stream, whose values are JSON data that the node reads itself.
         values: converts the routing key, if it is inside such a parameter.
         parses: whether results are data instead of a :class:`JsonText`, so that middleware can read them.
+        key: how pydantic reads the routing key, if the node has described that.
     """
     service = described_service(description)
     method = read_description(description)
     definition = definition_of(service)
+    # An argument with protobuf messages is not read by pydantic, and has bytes in base64.
+    rule = definition.methods[method.name].key
+    has_messages = rule is not None and method.parameters[rule.position].name in inputs_with_messages(method)
+    keys = KeyReader(method, values, JsonKey(encoding="base64") if key is None or has_messages else key)
     # Stubs get their codecs from the `Contract` of their service. The codec cannot be created yet, because it needs the
     # limits of the client. So `make` has all other arguments, and `_JsonContract._compile` adds the limits later.
     make = functools.partial(
-        GatewayCodec, definition.methods[method.name], method, style, as_json, values=values, parses=parses
+        GatewayCodec, definition.methods[method.name], method, style, as_json, keys=keys, parses=parses
     )
     use_contract(_JsonContract(definition, described=contract_of(definition).descriptions, make=make))
     return service
@@ -117,7 +130,7 @@ class GatewayCodec(VariantCodec):
         style: Style,
         as_json: Collection[str],
         *,
-        values: Values,
+        keys: KeyReader,
         parses: bool,
         max_depth: int,
         max_bytes: int,
@@ -126,7 +139,7 @@ class GatewayCodec(VariantCodec):
         super().__init__(definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
         self._method = method
         self._style = style
-        self._values = values
+        self._keys = keys
         self._parses = parses
         self._as_json = frozenset(as_json)
         self._with_messages = inputs_with_messages(method)
@@ -159,21 +172,20 @@ class GatewayCodec(VariantCodec):
         return cast(bytes, body.after(head)) if isinstance(body, Parts) else head + body
 
     def key_in(self, rule: KeyRule, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
-        """Return the routing key of a call, also from an argument that is still JSON."""
+        """Return the routing key of a call, also from an argument that is still JSON; see ``keys.py``."""
         position = rule.position
         if position >= len(args) or args[position] is Omitted.OMITTED:
             # For the key `order.customer`, `rule.defaults` has the key of a call that omits `order`, and then the key
             # of a call that only omits `customer`. Here the whole argument is omitted. None means that there is no key.
             return rule.defaults[0]
         parameter = self._method.parameters[position]
-        if parameter.name in self._as_json:
-            try:
-                # Convert only the field that is the key, and let the base class find it there. For the key
-                # `order.customer`, the argument becomes `{"customer": ...}`. The later arguments are not needed.
-                args = (*args[:position], self._values.pruned(args[position], parameter.type, rule.path[1:]))
-            except InvalidInput:  # The call goes out without a key, and the node decides whether it is valid.
-                return None
-        return super().key_in(rule, args, kwargs)
+        if parameter.name not in self._as_json:
+            return super().key_in(rule, args, kwargs)
+        try:
+            return self._keys.read(rule, args[position])
+        except InvalidInput as invalid:
+            problem = f"{self.definition.full_name}: {rule}: the key of the call cannot be read: {invalid}"
+            raise InvalidArgument(problem, never_ran=True) from None
 
     def _separate(self, parameter: Parameter, value: object, *, may_block: bool) -> str | bytes | None:
         """Return what is sent for one separate argument."""

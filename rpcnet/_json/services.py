@@ -31,6 +31,16 @@ class JsonClass:
 
 
 @attrs.frozen
+class JsonKey:
+    """How the node finds the routing key of a method in JSON that it reads itself; see ``keys.py``."""
+
+    paths: dict[int, list[list[str | int]]] = attrs.field(factory=dict)
+    """Where else a field may be found (pydantic's ``AliasPath``), by the field's position in the path of the key."""
+    encoding: str = "utf8"
+    """How a string stands for a key of bytes: ``"utf8"``, ``"base64"`` or ``"hex"``."""
+
+
+@attrs.frozen
 class JsonMethod:
     """The JSON of one method. Its schemas are JSON Schema, and may refer to ``JsonService.schemas``."""
 
@@ -47,6 +57,7 @@ class JsonMethod:
     as_json: tuple[str, ...] = ()
     """The parameters whose JSON the node reads itself, with pydantic or protobuf. The stream may be among them."""
     doc: str = ""
+    key: JsonKey = attrs.field(factory=JsonKey)
 
 
 @attrs.frozen

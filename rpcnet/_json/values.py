@@ -246,28 +246,13 @@ class Values:
         except RecursionError:
             raise TooDeep("a value that nests too deeply") from None
 
-    def pruned(self, value: Any, kind: TypeSchema, path: Sequence[str]) -> Any:
-        """Convert only the field at a path, such as a routing key, and return it inside a dict for each level.
-
-        For the path ``["user", "id"]``, the result is like ``{"user": {"id": 7}}``. A dict is empty if the data lacks
-        that field. The field may also be written as text, as in a query.
+    def fields_in(self, value: Any, kind: TypeSchema) -> dict[str, Any]:
+        """Return the fields in the JSON data of a class, by their names, without converting them.
 
         Raises:
-            InvalidInput: the data does not match the type on that path.
+            InvalidInput: the data is not an object of that class.
         """
-        if not path:
-            try:
-                return self.from_json(value, kind)
-            except InvalidInput:
-                return self.from_text(str(value), kind)
-        kind = next((member for member in kind.items if member.type == "class"), kind)  # The class may be optional.
-        name = path[0]
-        if kind.type != "class" or name not in self._field_types[kind.name]:
-            raise InvalidInput(f"{show(kind)} has no field {name!r}")
-        fields = self._by_name(value, kind) if kind.name in self._classes else _of_type(dict, value, kind)
-        if name not in fields:
-            return {}
-        return {name: self.pruned(fields[name], self._field_types[kind.name][name], path[1:])}
+        return self._by_name(value, kind) if kind.name in self._classes else _of_type(dict, value, kind)
 
     def _from_json(self, value: Any, kind: TypeSchema) -> Any:  # noqa: PLR0912 - a table
         """Convert JSON data of any type. If an error could quote a secret, replace it by one that quotes nothing."""

@@ -136,10 +136,16 @@ def test_a_message_in_parts_keeps_its_key():
     assert (body.key, bytes(body)) == ("a", bytes(codec.encode_arguments(args, {})))
 
 
-@pytest.mark.parametrize("fields", [("secret",), ("__class__", "__name__"), ("customer", "__doc__"), ("price",)])
+@pytest.mark.parametrize("fields", [("secret",), ("__class__", "__name__"), ("customer", "__doc__")])
 def test_a_rule_from_a_server_reads_nothing_but_keys_that_are_sent(fields):
     rule = KeyRule(1, ("value", *fields), (None,) * (1 + len(fields)), 8)
     assert codec_of(service_with(Order)).key_in(rule, (0, Order()), {}) is None
+
+
+def test_a_value_that_cannot_be_a_key_is_an_error_and_not_a_call_without_a_key():
+    rule = KeyRule(1, ("value", "price"), (None, None), 8)
+    with pytest.raises(rpcnet.InvalidArgument, match=r"value\.price: a key must be"):
+        codec_of(service_with(Order)).key_in(rule, (0, Order()), {})
 
 
 @pytest.mark.parametrize(

@@ -148,6 +148,47 @@ def test_a_client_without_the_declaration_learns_it_before_its_first_call_runs()
     run(scenario)
 
 
+@dataclasses.dataclass
+class Visit:
+    note: str
+    user: str = "guest"
+
+
+@dataclasses.dataclass
+class EarlierVisit:
+    note: str
+
+
+@pytest.mark.medium
+def test_an_older_client_finds_a_key_that_it_names_differently_or_does_not_send():
+    @rpcnet.service
+    class Door:
+        @rpcnet.rpc(key="user")
+        async def who(self, user: str) -> str:
+            return rpcnet.current_node().name
+
+        @rpcnet.rpc(key="visit.user")
+        async def enter(self, visit: Visit) -> str:
+            return rpcnet.current_node().name
+
+    @rpcnet.service(name="Door")
+    class EarlierDoor:
+        @rpcnet.rpc
+        async def who(self, name: str) -> str: ...
+
+        @rpcnet.rpc
+        async def enter(self, visit: EarlierVisit) -> str: ...
+
+    async def scenario(cluster):
+        node = (await cluster.start(3, services=lambda _: [Door()]))[0].node
+        await cluster.converged()
+        door = node.stub(EarlierDoor)
+        assert [await door.who(name=key) for key in KEYS] == owners(node)
+        assert {await door.enter(EarlierVisit(key)) for key in KEYS} == {order_of(node, "guest")[0]}
+
+    run(scenario)
+
+
 @pytest.mark.slow
 def test_the_key_of_a_stub_has_the_threshold_that_nodes_announce():
     async def scenario(cluster):
