@@ -127,6 +127,8 @@ class StatusError(RpcNetError):
     """
     key_has_moved: bool = False
     """Whether a node has ended the call because of ``end_if_moved``. That is not a fault of the node."""
+    _is_peer_dead: bool = False
+    """Whether the caller has closed the connection because the peer's port is closed, or the peer stays silent."""
 
     def __init__(
         self,

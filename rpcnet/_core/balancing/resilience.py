@@ -205,6 +205,8 @@ class RetryState:
         """The id of the node of each attempt, in order."""
         self._draining: list[str] = []
         """The nodes that have refused this call because they are draining. Each excuses one attempt for good."""
+        self.dead: list[tuple[str, int]] = []
+        """The id and the boot id of each node whose process this call has found to be gone; the client adds them."""
         self._n_moves = 0
         """How many attempts are excused because the call's key has moved."""
         self._has_doubted = False

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from rpcnet._net.quic.endpoint import CLOSE_HANDSHAKE_TIMEOUT, CLOSE_TOO_MANY, CloseKind, LinkClosed
 from rpcnet.errors import ResourceExhausted, RpcNetError, Unauthenticated, Unavailable, VersionMismatch
 
-from .session import CLOSE_VERSION_MISMATCH
+from .session import CLOSE_PEER_FAILED, CLOSE_VERSION_MISMATCH
 
 UDP_HINT = (
     "(rpcnet needs UDP: without --bind a node only listens on loopback, and a firewall may block it; "
@@ -51,4 +51,6 @@ def error_of_end(
     if reason.code == CLOSE_TOO_MANY and reason.kind is CloseKind.CLOSED:
         return ResourceExhausted(f"{peer} takes no further connection: {reason.message}", never_ran=never_ran)
     message = f"connection with {peer} ended: {reason.message or reason.kind.name}"
-    return Unavailable(message if explain is None else explain(message), never_ran=never_ran)
+    error = Unavailable(message if explain is None else explain(message), never_ran=never_ran)
+    error._is_peer_dead = reason.code == CLOSE_PEER_FAILED and not reason.by_peer  # noqa: SLF001 - private only for users
+    return error
