@@ -14,11 +14,11 @@ import functools
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from random import Random
-from typing import Any, Protocol, TypeVar, TypeVarTuple, Unpack, cast, overload
+from typing import Any, Literal, Protocol, TypeVar, TypeVarTuple, Unpack, cast, overload
 
 import attrs
 
-from ._clients.all_workers import call_each, warn_of_processes
+from ._clients.all_workers import call_each, node_caller
 from ._clients.argument_copies import copied_arguments, sends_arguments
 from ._clients.by_name import MethodsByName
 from ._clients.cluster_caller import ClusterCaller
@@ -30,6 +30,7 @@ from ._clients.registries import NodeRegistry, WorkerRegistry
 from ._clients.remote_methods import remote_method
 from ._clients.statistics import ClientStatistics, NodeCalls
 from ._clients.stubs import Stubs, caller_of
+from ._clients.targets import Target
 from ._core.balancing.balancing import LoadBalancingStrategy
 from ._core.balancing.breaker import CircuitBreaker
 from ._core.balancing.hedging import HedgePolicy
@@ -136,8 +137,6 @@ class ClusterClient:
         self._blocking: Any = None
         """Caches the result of ``rpcnet.ext.sync.current_node()``, if this is the client of a node."""
         self._by_name = MethodsByName(host.config)
-        self._has_warned_of_processes = False
-        """Whether :meth:`call_all_workers` has warned that it reaches only one process on each node."""
         self.workers: WorkerRegistry = WorkerRegistry(
             host.registry, self._caller.choose_among, self._caller.view_of, host.endpoint.pump.clock.current_time
         )
@@ -327,6 +326,7 @@ class ClusterClient:
         where: str | Selector = "",
         within: float | None = None,
         concurrency: int = 256,
+        processes: Literal["one", "all"] | None = None,
     ) -> dict[NodeInfo, Any]: ...
     @overload
     async def call_all_workers(
@@ -337,7 +337,19 @@ class ClusterClient:
         where: str | Selector = "",
         within: float | None = None,
         concurrency: int = 256,
+        processes: Literal["one"] | None = None,
     ) -> dict[NodeInfo, T | RpcNetError]: ...
+    @overload
+    async def call_all_workers(
+        self,
+        method: Callable[[Any, Unpack[Ts]], Coroutine[Any, Any, T]],
+        /,
+        *args: *Ts,
+        where: str | Selector = "",
+        within: float | None = None,
+        concurrency: int = 256,
+        processes: Literal["all"],
+    ) -> dict[NodeInfo, list[T] | RpcNetError]: ...
     @sends_arguments
     async def call_all_workers(
         self,
@@ -347,11 +359,13 @@ class ClusterClient:
         where: str | Selector = "",
         within: float | None = None,
         concurrency: int = 256,
+        processes: Literal["one", "all"] | None = None,
     ) -> dict[NodeInfo, Any]:
         """Call a method on every matching worker, and collect the answers. A checkpoint.
 
-        ``await client.call_all_workers(Printing.flush, where="floor=2", within=5)``. A worker is a node, so the call
-        reaches only one of its worker processes.
+        ``await client.call_all_workers(Printing.flush, where="floor=2", within=5)``. Every member that serves the
+        service is called, even if it is slow, suspected or not ready. A node that drains, has left or has failed serves
+        nothing.
 
         Args:
             method: a method of a service class, or a name such as ``"service.method"`` to call without the contract.
@@ -359,12 +373,14 @@ class ClusterClient:
             where: a selector over the tags of the workers.
             within: seconds after which the answers so far are returned, without an error; None to wait for all of them.
             concurrency: how many workers are called concurrently.
+            processes: ``"one"`` to call one worker process of each node, or ``"all"`` to call every process. With
+                ``"all"``, a node's result is a list with one result for each process, or the error of the first process
+                that has failed. Without a choice, a node with several processes has :class:`FailedPrecondition`.
 
         Returns:
             A dictionary with the :class:`NodeInfo` of each node as the key, and as the value its result or the
             :class:`RpcNetError` that its call raised; empty if no worker matches. A node that did not answer in time
-            has :class:`DeadlineExceeded`. Nodes with an incompatible version of the method are left out, unless all are
-            incompatible.
+            has :class:`DeadlineExceeded`.
 
         Raises:
             ConfigError: an argument is wrong, or the method has a stream.
@@ -378,24 +394,13 @@ class ClusterClient:
             target = remote.target
             remote.check_unary()
 
-        # Find the matching workers, without those whose version of the method is known to be incompatible.
-        nodes = self._caller.usable(target, len(args))
-        if not nodes:
-            # If all workers have an incompatible version, call them anyway, so that the caller gets their errors.
-            service_name, _ = target.name
-            nodes = self._host.registry.snapshot().workers(service_name, target.where)
-
         # The calls start later, in other tasks, and the application could change the arguments in the meantime.
         args, _ = copied_arguments(target.codec, args, {})
 
-        def call(node: NodeInfo) -> Awaitable[Any]:
-            pinned = caller_of(self._caller, attrs.evolve(target, node=node.id), self._host.config)(*args)
-            return cast("Awaitable[Any]", pinned)
+        def call(pinned: Target) -> Awaitable[Any]:
+            return cast("Awaitable[Any]", caller_of(self._caller, pinned, self._host.config)(*args))
 
-        results = await call_each(nodes, call, method=target.full_name, within=within, concurrency=concurrency)
-        # The user may expect the call to reach every process, but it reaches only one on each node. Warn of that once.
-        if not self._has_warned_of_processes:
-            self._has_warned_of_processes = warn_of_processes(self._host.endpoint, target, nodes)
-        # The calls may have revealed further incompatible workers. Leave them out too, unless no worker would remain.
-        compatible = self._caller.compatible(target, len(args), nodes)
-        return {node: results[node] for node in compatible or nodes}
+        call_node = node_caller(self._host.endpoint, target, call, processes)
+        service_name, _ = target.name
+        nodes = self._host.registry.snapshot().all_workers(service_name, target.where)
+        return await call_each(nodes, call_node, method=target.full_name, within=within, concurrency=concurrency)

@@ -1,16 +1,20 @@
-"""Implements ``call_all_workers``: one call to each of many workers, with whatever results have arrived in time.
+"""Implements ``call_all_workers``: a *broadcast*, which calls a method on every worker of its service.
 
 The rules of this file:
 
 * Each worker has an entry in the result: its value, or the error of its call. A worker that did not answer in time has
   ``DeadlineExceeded``, which says whether it was called at all.
+* Only the author knows whether a broadcast is meant for one worker process of each node, or for all of them: a backup
+  must run once, but a cache must be cleared everywhere. Without that choice, a node with several processes is not
+  called, and its entry is an error.
+* To reach all processes of a node, the client makes one call to each, and names the process by its index. If any of
+  these calls fails, the node's entry is that error, so that a part of the results never looks like all of them.
 * The time limit is sent with the calls, so that no handler works for an answer that is no longer needed.
 * The number of concurrent calls is limited: a thousand connections opened at the same moment would delay each other.
 """
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
@@ -20,35 +24,72 @@ import trio
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._util.checks import is_number
 from rpcnet._util.tracebacks import as_result
-from rpcnet.errors import ConfigError, DeadlineExceeded, RpcNetError
+from rpcnet.errors import ConfigError, DeadlineExceeded, RpcNetError, StatusError
 from rpcnet.events import NodeInfo
 
 from .nursery import check_concurrency
-from .targets import Target
-
-log = logging.getLogger("rpcnet.client")
+from .targets import ProcessChoice, Target
 
 
-def warn_of_processes(endpoint: Endpoint, target: Target, nodes: Sequence[NodeInfo]) -> bool:
-    """Warn if a node that was called runs the method in several worker processes, and return whether one does.
+def node_caller(
+    endpoint: Endpoint, target: Target, call: Callable[[Target], Awaitable[Any]], processes: object
+) -> Callable[[NodeInfo], Awaitable[Any]]:
+    """Return the function that makes the calls of a broadcast to one node.
 
-    The call has reached only one of these processes, which the application may not expect.
+    Args:
+        endpoint: the port of the client.
+        target: the method.
+        call: makes one call, given a copy of the target that names the node.
+        processes: the choice of the application.
+
+    Raises:
+        ConfigError: the choice is invalid.
     """
-    for node in nodes:
-        session = endpoint.session(node.address, node.name)
-        entry = None if session is None else session.methods.get(target.name)
-        # The number of processes is inferred. `takes_key` shows that the method runs in worker processes, because its
-        # other cause, `end_if_moved`, is not for calls of all workers. Each process has at least one slot (the capacity
-        # for one call), so a single slot means a single process.
-        if entry is not None and entry.takes_key and (entry.slots is None or entry.slots.slots > 1):
-            log.warning(
-                "call_all_workers makes one call per node, so %s has reached only one worker process of %s; "
-                "to give data to every process, pass it as an argument of each call, or use @rpcnet.loaded",
-                target.full_name,
-                node.name,
-            )
-            return True
-    return False
+    if processes not in (None, "one", "all"):
+        raise ConfigError(f"processes = {processes!r}: must be 'one' or 'all'")
+
+    async def call_node(node: NodeInfo) -> Any:
+        pinned = target.changed(node=node.id)
+        if processes == "one":
+            return await call(pinned)
+        if processes is None:
+            return await call(pinned.changed(process=ProcessChoice(index=0, n_processes=1)))
+        session = await endpoint.connect(node.address, node.name)
+        method = session.methods.get(target.name)
+        return await _call_processes(pinned, call, 1 if method is None else method.n_processes)
+
+    return call_node
+
+
+async def _call_processes(target: Target, call: Callable[[Target], Awaitable[Any]], n_processes: int) -> list[Any]:
+    """Call every process of a node, and return the results in the order of the processes.
+
+    A failed call does not cancel the others. The first error is raised when all calls have ended.
+    """
+    results: dict[int, Any] = {}
+    errors: dict[int, RpcNetError] = {}
+
+    async def call_process(index: int) -> None:
+        try:
+            results[index] = await call(target.changed(process=ProcessChoice(index, n_processes)))
+        except RpcNetError as error:
+            errors[index] = error
+
+    async with trio.open_nursery() as nursery:
+        for index in range(n_processes):
+            nursery.start_soon(call_process, index)
+    if not errors:
+        return [results[index] for index in range(n_processes)]
+    error = errors[min(errors)]
+    if n_processes > 1:
+        error.add_note(f"The call has failed in the worker processes {sorted(errors)}, of {n_processes} in all.")
+    if isinstance(error, StatusError) and (results or not all(map(_never_ran, errors.values()))):
+        error.never_ran = False  # The error only knows about its own process.
+    raise error
+
+
+def _never_ran(error: RpcNetError) -> bool:
+    return isinstance(error, StatusError) and error.never_ran
 
 
 def _check_within(within: object) -> None:

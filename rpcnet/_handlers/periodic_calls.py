@@ -11,6 +11,7 @@ The rules of this file:
 * Runs are due when the Unix time is a multiple of their interval, such as at each full minute for ``every=60``. So the
   rhythm survives a restart, or the choice of another node. Runs that become due during a run are skipped.
 * A run lasts until its handler has ended, even if it was cancelled, or middleware has answered in its place.
+* A method with ``processes="all"`` has separate runs for each worker process, so a blocked process delays no other.
 * A node that is about to stop, or *drains*, starts no run. A run that has begun gets ``drain_timeout`` seconds to end.
 """
 
@@ -24,6 +25,7 @@ from typing import NoReturn, cast
 
 import trio
 
+from rpcnet._core.calls.bodies import TO_PROCESS, Affinity
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.environment import current_environment
 from rpcnet._net.rpc.incoming_call import IncomingCall
@@ -115,9 +117,16 @@ class PeriodicCalls:
     ) -> None:
         """Call methods, given by their numbers, in tasks of a nursery; ``start`` starts a call."""
         for number, handler in handlers.items():
-            nursery.start_soon(self._keep_calling, number, handler, start, name=handler.definition.full_name)
+            method = handler.definition
+            affinities: list[Affinity | None] = [None]
+            if handler.pool_size and cast("Schedule", method.schedule).processes == "all":
+                affinities = [(index, TO_PROCESS) for index in range(handler.pool_size)]
+            for affinity in affinities:
+                nursery.start_soon(self._keep_calling, number, handler, affinity, start, name=method.full_name)
 
-    async def _keep_calling(self, number: int, handler: Handler, start: Callable[[IncomingCall], None]) -> None:
+    async def _keep_calling(
+        self, number: int, handler: Handler, affinity: Affinity | None, start: Callable[[IncomingCall], None]
+    ) -> None:
         """Be the task of one method: sleep until a run is due, start the run, and wait for its end."""
         method = handler.definition
         wall_clock = current_environment().wall_clock
@@ -135,6 +144,7 @@ class PeriodicCalls:
                 session = _OwnSession(*self._peer)
                 call = IncomingCall(session, 0, 0, number, body)  # A run has no stream id and no call id.
                 call.deadline = trio.current_time() + (schedule.timeout or math.inf)
+                call.affinity = affinity
                 start(call)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._warn_of_skipped_runs, method, every)

@@ -52,11 +52,14 @@ def describe(definition: ServiceDefinition) -> Described:
 
 
 def _fields(schedule: Schedule) -> tuple[object, ...]:
-    """Return the fields of a schedule as a tuple, and leave out the timeout if it is None.
+    """Return the fields of a schedule as a tuple, without the last fields if they are None.
 
-    A node that started before an upgrade of rpcnet may not know the timeout field.
+    A node of rpcnet 0.12.0 expects that form when it reloads its worker processes.
     """
-    return attrs.astuple(schedule, filter=lambda _, value: value is not None)
+    fields = attrs.astuple(schedule)
+    while fields[-1] is None:
+        fields = fields[:-1]
+    return fields
 
 
 def definition_from(described: Described) -> ServiceDefinition:

@@ -11,6 +11,7 @@ The rules of this file:
 * Any other key leaves a process that has been *stalled*, and so has started none of its waiting calls, for
   ``KEYS_STAY`` seconds. If the owner has too many calls, a call *spills over* to the next process that has room.
 * The order of such a key changes if its ``@loaded`` value keeps being evicted in its owner; see ``placement.py``.
+* A call of a broadcast has the index of a seat in place of a bucket. It only runs in the process of that seat.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import trio
 
 from rpcnet._core.balancing.affinity import first_uncrowded, process_order
 from rpcnet._core.balancing.ejections import KEYS_STAY
+from rpcnet._core.calls.bodies import TO_PROCESS
 from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._services.keys import NEVER
 
@@ -30,14 +32,6 @@ from .pool_seat import Seat
 from .process import State, WorkerProcess
 
 log = logging.getLogger("rpcnet.node")
-
-
-def has_strict_key(call: IncomingCall) -> bool:
-    """Return whether a call has a key that never spills over."""
-    if call.affinity is None:
-        return False
-    _, spill_over = call.affinity
-    return spill_over == NEVER
 
 
 class PoolKeys:
@@ -51,6 +45,16 @@ class PoolKeys:
         self.strict_services: set[str] = set()
         """The services that have had a call with a strict key."""
 
+    def has_fixed_process(self, call: IncomingCall) -> bool:
+        """Return whether only one process may run a call, because its key is strict, or because it names a seat."""
+        if call.affinity is None:
+            return False
+        key_bucket, spill_over = call.affinity
+        return spill_over == NEVER or self._names_seat(key_bucket, spill_over)
+
+    def _names_seat(self, key_bucket: int, spill_over: int) -> bool:
+        return spill_over == TO_PROCESS and key_bucket < len(self._seats)
+
     def choose(self, service: str, key_bucket: int, spill_over: int) -> WorkerProcess | None:
         """Return the process for a call with a key; None if no process that may have the key can take the call now.
 
@@ -63,6 +67,10 @@ class PoolKeys:
             self.strict_services.add(service)
             owner = self.fixed_owner(service, key_bucket)
             return None if owner is None or owner.is_frozen else owner
+        if self._names_seat(key_bucket, spill_over):
+            named = self._seats[key_bucket].current
+            takes_calls = named is not None and named.state is State.READY and not named.is_frozen
+            return named if takes_calls else None
         candidates = self._candidates(service, self._placement.order(service, key_bucket))
         if service in self._placement.shortages:
             # A key of this service is evicted again and again, and no cache had room for it (see `move`). A call that

@@ -98,7 +98,7 @@ from .jobs import PoolJobs, Retry
 from .json_descriptions import JsonDescriptions
 from .launching import Launcher, spawn
 from .logs import log_levels
-from .pool_keys import PoolKeys, has_strict_key
+from .pool_keys import PoolKeys
 from .pool_seat import Seat
 from .process import Route, SentCall, State, StopLimits, WorkerProcess, why_not_started
 from .process_socket import Message
@@ -754,7 +754,7 @@ class PoolSupervisor:
             return process
         self._waiting[route.service] += 1
         try:
-            if has_strict_key(call):
+            if self.keys.has_fixed_process(call):
                 return await self._wait_for_owner(route, call)
             retry = self._jobs.retry_of(route, call)
             if retry is not None:
@@ -772,7 +772,7 @@ class PoolSupervisor:
         process = None
         if call.affinity:  # The call has a key.
             process = self.keys.choose(route.service, *call.affinity)
-            if process is None and has_strict_key(call):
+            if process is None and self.keys.has_fixed_process(call):
                 return None
         if process is None:
             process = self._jobs.least_busy(route, self._jobs.retry_of(route, call))
@@ -793,14 +793,14 @@ class PoolSupervisor:
             self._room.unpark_all()
 
     async def _wait_for_owner(self, route: Route, call: IncomingCall) -> WorkerProcess:
-        """Wait until the owner of a strict key can take a call, or raise ``Unavailable``."""
+        """Wait until the only process that may run a call can take it, or raise ``Unavailable``."""
         timeout = self.config.rpc.queue_timeout
         with trio.move_on_after(DEFAULT_QUEUE_TIMEOUT if timeout is None else timeout):
             while not self._draining.is_set():
                 await self._room.park()
                 if process := self.choose_now(route, call):
                     return process
-        raise Unavailable("the worker process that owns the key is blocked or is not running", never_ran=True)
+        raise Unavailable("the worker process for this call is blocked or is not running", never_ran=True)
 
     async def _wait_for_untried(self, call: IncomingCall, retry: Retry) -> WorkerProcess | None:
         """Wait for a process in which a job has not failed yet; return None if there is none in time.

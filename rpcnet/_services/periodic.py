@@ -41,13 +41,15 @@ def periodic(
     every: float | None = None,
     on: Literal["one", "each"] = "one",
     timeout: float | None = None,
+    processes: Literal["one", "all"] | None = None,
 ) -> Callable[[F], F]:
     """Let the nodes that serve a service call one of its methods at intervals: ``@periodic(every=60)``.
 
     The method has no parameters, and may be plain or async. It runs like a handler, but only its own node can call it.
-    Runs on one node never overlap. A failed run is logged, and does not prevent the next run. A node only starts a run
-    while it is ``writable`` and does not drain. If another node takes over the method, the node cancels its run. At a
-    graceful shutdown, a run has ``drain_timeout`` to finish.
+    Runs on one node never overlap, except in different worker processes with ``processes="all"``. A failed run is
+    logged, and does not prevent the next run. A node only starts a run while it is ``writable`` and does not drain. If
+    another node takes over the method, the node cancels its run. At a graceful shutdown, a run has ``drain_timeout`` to
+    finish.
 
     Args:
         method: must not be given; the decorator is written with parentheses.
@@ -55,6 +57,8 @@ def periodic(
         on: whether the method runs on one of the nodes with the service, or on each. Around the failure of a node, it
             may briefly run on two nodes or on none.
         timeout: seconds after which a run is cancelled, like a call at its deadline; None for never.
+        processes: with ``on="each"``, whether ``"one"`` worker process of each node runs the method, or ``"all"`` do.
+            A node with several worker processes does not start without this choice.
 
     Raises:
         ConfigError: a setting is invalid, or the method cannot be called in this way; the message names it.
@@ -70,10 +74,17 @@ def periodic(
             check_number(f"{where}: timeout", timeout, _SHORTEST, _LONGEST)
         if on not in ("one", "each"):
             raise ConfigError(f"{where}: on = {on!r}: must be 'one' or 'each'")
+        if processes not in (None, "one", "all"):
+            raise ConfigError(f"{where}: processes = {processes!r}: must be 'one' or 'all'")
+        if processes == "all" and on == "one":
+            raise ConfigError(f"{where}: processes='all' needs on='each'")
         if hasattr(method, SCHEDULE):
             raise ConfigError(f"{where}: @periodic must be its only decorator of rpcnet")
         schedule = Schedule(
-            float(every or 0), on_each=on == "each", timeout=None if timeout is None else float(timeout)
+            float(every or 0),
+            on_each=on == "each",
+            timeout=None if timeout is None else float(timeout),
+            processes=processes,
         )
         setattr(method, SCHEDULE, schedule)
         return method
@@ -141,6 +152,17 @@ def periodic_methods(
 def periodic_definition(service: str, name: str, schedule: Schedule, kind: Kind = Kind.ASYNC) -> MethodDefinition:
     """Return the definition of a periodic method: it takes nothing, and returns nothing."""
     return MethodDefinition(name, service, Shape.UNARY, (), type(None), idempotent=False, kind=kind, schedule=schedule)
+
+
+def check_choice_of_processes(method: MethodDefinition, n_processes: int) -> None:
+    """Refuse a periodic method with ``on="each"`` that would silently leave out worker processes."""
+    schedule = method.schedule
+    if schedule is not None and schedule.on_each and schedule.processes is None and n_processes > 1:
+        raise ConfigError(
+            f"{method.full_name}: this node has {n_processes} worker processes, so say which of them run the method. "
+            "Add processes='all' to @periodic if it works on the memory of a process, such as a buffer, or "
+            "processes='one' if it must run once on each node, such as a backup"
+        )
 
 
 def without_result(service: object, method: MethodDefinition) -> Callable[[], Any]:

@@ -52,7 +52,7 @@ def cluster():
                 while [one["state"] for one in admin.info().statistics["processes"]] != ["ready"] * 2:
                     pass
         client = stack.enter_context(rpcnet.ext.sync.connect_cluster([seed], security=security, timeout=PATIENCE))
-        while len(client.call_all_workers(Chat.models)) < 2:
+        while len(client.call_all_workers(Chat.models, processes="one")) < 2:
             pass
         command = ("uvicorn", "examples.chat_model.web:app", "--port", "0")
         _, web = stack.enter_context(module_serving(*command, RPCNET_SEEDS=seed, CHAT_API_KEY=API_KEY))

@@ -26,16 +26,6 @@ async def each(values):
         yield value
 
 
-async def test_call_all_workers_warns_once_that_it_reaches_one_process(signs, caplog):
-    async with rpcnet.Node(services=[Work()]) as node:
-        await node.client.call_all_workers(Work.echo, b"")
-    assert "call_all_workers" not in caplog.text
-    async with serving(pool_of(2)) as (node, _):
-        for method in (Work.echo, "Work.echo"):
-            assert list((await node.client.call_all_workers(method, b"x")).values()) == [b"x"]
-    assert caplog.text.count("Work.echo has reached only one worker process") == 1
-
-
 async def test_calls_of_all_shapes_and_sizes_run_in_the_workers(signs):
     async with serving(pool_of(2)) as (node, work):
         workers = pids(node)

@@ -89,5 +89,7 @@ async def answers_of_all_workers_have_the_type_of_the_method(client: rpcnet.Clus
         await client.call_all_workers(Hashing.compare, "a", "b"), dict[rpcnet.NodeInfo, bool | rpcnet.RpcNetError]
     )
     assert_type(await client.call_all_workers("Hashing.digest", b""), dict[rpcnet.NodeInfo, Any])
+    by_process = await client.call_all_workers(Hashing.compare, "a", "b", processes="all")
+    assert_type(by_process, dict[rpcnet.NodeInfo, list[bool] | rpcnet.RpcNetError])
     await client.call_all_workers(Hashing.digest, 7)  # type: ignore[arg-type]
     await client.call_all_workers(Hashing.serve, "a")  # type: ignore[arg-type]

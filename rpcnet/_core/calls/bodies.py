@@ -64,6 +64,10 @@ Affinity: TypeAlias = tuple[int, int]
 
 The hash is called the key's *bucket*.
 """
+TO_PROCESS = 0xFFFF
+"""The second number of an ``Affinity`` whose first number is the index of a worker process, and not a bucket."""
+_MAX_PROCESSES = 256
+"""The size of the largest pool of worker processes."""
 
 
 # --- sizes
@@ -325,6 +329,13 @@ class MethodEntry:
     """The method's slots, if calls may wait for them at the caller."""
     processes: int = 1
     """How many worker processes share the memory of the method's repeated arguments; see ``sharing.py``."""
+    pool_size: int = 0
+    """How many worker processes a call can name with ``TO_PROCESS``; 0 without processes, and from rpcnet 0.12.0."""
+
+    @property
+    def n_processes(self) -> int:
+        """How many processes of the sender run the method."""
+        return self.pool_size or self.processes
 
     @property
     def concurrency(self) -> bool:
@@ -426,6 +437,8 @@ def _encode_method(method: MethodEntry) -> list[object]:
         options["slots"] = [rule.kind.value, rule.slots, timeout_to_wire(rule.queue_timeout)]
     if method.processes > 1:
         options["processes"] = method.processes
+    if method.pool_size:
+        options["pool"] = method.pool_size
     return [*entry, options] if options else entry
 
 
@@ -523,10 +536,17 @@ def _decode_method(entry: object) -> MethodEntry:
             key = _decode_key(options.get("key"))
             takes_key = options.get("slot") is True
             slots = _decode_slots(options.get("slots"))
-            count = options.get("processes")
-            processes = count if type(count) is int and 0 < count <= _MAX_SLOTS else 1
-            return MethodEntry(name, number, idempotent, _SHAPES[shape], schema, key, takes_key, slots, processes)
+            processes = _decode_count(options.get("processes")) or 1
+            pool_size = _decode_count(options.get("pool"))
+            return MethodEntry(
+                name, number, idempotent, _SHAPES[shape], schema, key, takes_key, slots, processes, pool_size
+            )
     raise ProtocolError("HELLO frame: a method must be [name, number, idempotent, shape, schema]")
+
+
+def _decode_count(entry: object) -> int:
+    """Return a number of worker processes; 0 if it is missing or invalid."""
+    return entry if type(entry) is int and 0 < entry <= _MAX_PROCESSES else 0
 
 
 def _decode_slots(entry: object) -> SlotRule | None:

@@ -25,7 +25,7 @@ import types
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
-from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, Self, TypeAlias, TypeVar, overload
+from typing import Any, Concatenate, Literal, NoReturn, ParamSpec, Protocol, Self, TypeAlias, TypeVar, overload
 
 from rpcnet._clients.captured import prepare_call
 from rpcnet._clients.lazy_stubs import MAX_SERVICES, stub_class
@@ -530,11 +530,14 @@ class ClusterClient(_Client):
         where: str | Selector = "",
         within: float | None = None,
         concurrency: int = 256,
+        processes: Literal["one", "all"] | None = None,
     ) -> dict[NodeInfo, Any]:
         """Call a method on every matching worker; see :meth:`rpcnet.ClusterClient.call_all_workers`."""
         answers: dict[NodeInfo, Any] = self._run(
             getattr(method, "__qualname__", str(method)),
-            lambda client: client.call_all_workers(method, *args, where=where, within=within, concurrency=concurrency),
+            lambda client: client.call_all_workers(
+                method, *args, where=where, within=within, concurrency=concurrency, processes=processes
+            ),
         )
         return answers
 

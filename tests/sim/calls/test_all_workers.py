@@ -10,7 +10,7 @@ import trio
 from _workshop import WIRE, Shop, Workshop, simulate
 
 import rpcnet
-from rpcnet.testing import SimulatedCluster, run
+from rpcnet.testing import SimulatedCluster, random_schedule, run
 
 pytestmark = pytest.mark.traced
 
@@ -100,5 +100,70 @@ def test_a_method_passed_as_a_function_returns_typed_results() -> None:
                 await cast("Any", client).call_all_workers("Shelf.count", **options)
         with pytest.raises(rpcnet.ConfigError, match=r"Workshop\.open is server streaming"):
             await client.call_all_workers(cast("Any", Workshop.open), 0.0, 0.0)
+
+    run(scenario)
+
+
+@rpcnet.service
+class Shard:
+    @rpcnet.rpc(idempotent=True)
+    async def search(self) -> int:
+        return 1
+
+
+@pytest.mark.slow
+def test_a_node_that_has_stalled_or_is_not_ready_is_still_called() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        stalled, unready, caller = await cluster.start(3, services=lambda _: [Shard()])
+        await cluster.converged()
+        unready.node.health.set_ready(False)
+        cluster.pause(stalled)
+        await trio.sleep(2)
+        cluster.resume(stalled)
+        await trio.sleep(10)
+        assert caller.node.registry.snapshot().get("n0").is_degraded
+        assert by_name(await caller.node.client.call_all_workers(Shard.search)) == {"n0": 1, "n1": 1, "n2": 1}
+
+    run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
+def test_every_member_that_serves_has_an_entry_under_random_faults(seed: int) -> None:
+    n_errors = []
+
+    async def broadcast(node: rpcnet.Node) -> None:
+        while True:
+            members = [member for member in node.registry.snapshot().nodes if "Shard" in member.services]
+            serving = {member.name for member in members if member.state.value in ("alive", "suspect")}
+            answers = by_name(await node.client.call_all_workers(Shard.search, within=0.5))
+            assert answers.keys() == serving
+            errors = [answer for answer in answers.values() if answer != 1]
+            assert all(isinstance(error, rpcnet.RpcNetError) for error in errors)
+            n_errors.append(len(errors))
+            await trio.sleep(0.25)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        *_, caller = await cluster.start(4, services=lambda name: [] if name == "n3" else [Shard()])
+        await cluster.converged()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(broadcast, caller.node)
+            await cluster.play(random_schedule(seed, nodes=3, seconds=20))
+            nursery.cancel_scope.cancel()
+        await cluster.converged(within=60)
+        assert by_name(await caller.node.client.call_all_workers(Shard.search)) == {"n0": 1, "n1": 1, "n2": 1}
+
+    run(scenario, seed=seed)
+    assert len(n_errors) > 20
+
+
+def test_a_node_without_worker_processes_counts_as_one_process() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        (member,) = await cluster.start(1, services=lambda _: [Shard()])
+        client = member.node.client
+        assert by_name(await client.call_all_workers(Shard.search, processes="one")) == {"n0": 1}
+        assert by_name(await client.call_all_workers(Shard.search, processes="all")) == {"n0": [1]}
+        with pytest.raises(rpcnet.ConfigError, match="processes = 2: must be 'one' or 'all'"):
+            await cast("Any", client).call_all_workers(Shard.search, processes=2)
 
     run(scenario)

@@ -140,18 +140,26 @@ def test_old_and_new_callers_are_served_without_errors_for_every_kind_of_call() 
     mixed(scenario)
 
 
+async def answering(client: rpcnet.ClusterClient, method, *arguments) -> set[str]:
+    """Return the nodes that answer a broadcast. Each other node must have an error that says that it is too old."""
+    answers = await client.call_all_workers(method, *arguments)
+    assert {node.name for node in answers} == {"n0", "n1", "n2"}
+    too_old = rpcnet.Unimplemented | rpcnet.InvalidArgument
+    return {node.name for node, answer in answers.items() if not isinstance(answer, too_old)}
+
+
 @pytest.mark.slow
-def test_scatter_call_all_workers_and_the_cluster_nursery_use_compatible_workers() -> None:
+def test_scatter_and_the_cluster_nursery_use_compatible_workers_and_a_broadcast_reports_the_others() -> None:
     async def scenario(client: rpcnet.ClusterClient) -> None:
         async with rpcnet.scatter(client.stub(New).rename, ["tea"] * 50) as results:
             assert {result async for result in results} == {"n2"}
         async with rpcnet.scatter(client.stub(Old).rename, range(50)) as results:
             assert {result async for result in results} == {"n0", "n1"}
         for _ in range(2):  # with what was learnt, too
-            assert {node.name for node in await client.call_all_workers(New.stock)} == {"n2"}
-            assert {node.name for node in await client.call_all_workers(New.price, "tea", 0.1)} == {"n2"}
-            assert {node.name for node in await client.call_all_workers(New.price, "tea")} == {"n0", "n1", "n2"}
-            assert {node.name for node in await client.call_all_workers("shop.stock")} == {"n2"}
+            assert await answering(client, New.stock) == {"n2"}
+            assert await answering(client, New.price, "tea", 0.1) == {"n2"}
+            assert await answering(client, New.price, "tea") == {"n0", "n1", "n2"}
+            assert await answering(client, "shop.stock") == {"n2"}
         async with client.open_nursery() as nursery:
             children = [nursery.start_soon(New.stock) for _ in range(9)]
             children += [nursery.start_soon(New.price, "tea", 0.1) for _ in range(9)]
