@@ -12,7 +12,6 @@ Run it with ``python benchmarks/keys.py``. It prints one table with three parts:
 from __future__ import annotations
 
 import argparse
-import math
 import os
 import platform
 import secrets
@@ -58,12 +57,12 @@ class Chat:
     async def wait_by_key(self, conversation: str) -> int:
         return await self.wait(conversation)
 
-    @rpcnet.rpc(key="conversation")
+    @rpcnet.rpc(key="conversation", spill_over=8)
     async def work(self, conversation: str) -> int:
         async with self._accelerator:
             return await self.wait(conversation)
 
-    @rpcnet.rpc(key="conversation", spill_over=math.inf)
+    @rpcnet.rpc(key="conversation")
     async def work_at_owner(self, conversation: str) -> int:
         return await self.work(conversation)
 
@@ -156,8 +155,8 @@ async def measure(addresses: list[str], seconds: float) -> list[tuple[str, str]]
             (f"{usual}, with a key", await affinity(chat.wait_by_key, seconds)),
             ("an empty call without a key (p50)", f"{plain * 1e6:.0f} µs"),
             ("an empty call with a key (p50)", f"{keyed * 1e6:.0f} µs ({keyed / plain - 1:+.1%})"),
-            (f"{hot}, `spill_over=math.inf`", await hot_key(chat.work_at_owner, seconds)),
-            (f"{hot}, the default", await hot_key(chat.work, seconds)),
+            (f"{hot}, the default", await hot_key(chat.work_at_owner, seconds)),
+            (f"{hot}, `spill_over=8`", await hot_key(chat.work, seconds)),
         ]
 
 

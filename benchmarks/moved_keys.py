@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import gc
 import json
-import math
 import os
 import sys
 import time
@@ -64,7 +63,7 @@ class Rooms:
     def __init__(self) -> None:
         self.pauses = Pauses()
 
-    @rpcnet.rpc(key="room", spill_over=math.inf, end_if_moved=True)
+    @rpcnet.rpc(key="room", end_if_moved=True)
     async def listen(self, room: int) -> AsyncIterator[str]:
         """Yield the name of the node, and wait."""
         yield rpcnet.current_node().name

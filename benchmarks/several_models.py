@@ -43,14 +43,14 @@ class Models:
         await trio.sleep(LOAD_SECONDS)
         return name, time.monotonic()
 
-    @rpcnet.rpc(key="model")
+    @rpcnet.rpc(key="model", spill_over=8)
     async def predict(self, model: str) -> tuple[str, float]:
         """Return the name of the model that was used, and when it was loaded."""
         async with self.model(model) as loaded:
             await trio.sleep(CALL_SECONDS)
             return loaded
 
-    @rpcnet.rpc(key="model")
+    @rpcnet.rpc(key="model", spill_over=8)
     async def owner(self, model: str) -> int:
         return os.getpid()
 

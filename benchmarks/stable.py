@@ -91,6 +91,7 @@ class Case:
 CASES = (
     Case("get, 1 in flight", "get", 1, 50, 200),
     Case("get, 32 in flight", "get", 32, 320, 1280),
+    Case("get with a key, 32 in flight", "key", 32, 320, 1280),
     Case("order, 32 in flight", "order", 32, 96, 320),
     Case("rows, 1 in flight", "rows", 1, 4, 8),
     Case("a row in a stream", "stream", 1, 500, 3000),
@@ -118,6 +119,11 @@ class Store:
     @rpcnet.rpc(idempotent=True)
     async def get(self, key: str, version: int) -> str:
         """Return the value of a key."""
+        return f"{key}@{version}"
+
+    @rpcnet.rpc(idempotent=True, key="key")
+    async def get_from_owner(self, key: str, version: int) -> str:
+        """Return the value of a key, on the worker that owns the key."""
         return f"{key}@{version}"
 
     @rpcnet.rpc(idempotent=True)
@@ -249,6 +255,11 @@ async def _get(store: Store, number: int) -> None:
     _verify(await store.get("user:42", number), f"user:42@{number}")
 
 
+async def _get_from_owner(store: Store, number: int) -> None:
+    key = f"user:{number % 100}"
+    _verify(await store.get_from_owner(key, number), f"{key}@{number}")
+
+
 async def _wait_and_get(store: Store, number: int) -> None:
     _verify(await store.wait_and_get("user:42", number), f"user:42@{number}")
 
@@ -305,6 +316,7 @@ def _verify(answer: object, expected: object) -> None:
 
 LOADS: dict[str, Callable[[Store, int, int], Awaitable[None]]] = {
     "get": functools.partial(_call, _get),
+    "key": functools.partial(_call, _get_from_owner),
     "wait": functools.partial(_call, _wait_and_get),
     "order": functools.partial(_call, _order),
     "rows": functools.partial(_call, _rows),

@@ -55,7 +55,7 @@ class Work:
         self.world.writes[key] += 1
         await self._work(cost)
 
-    @rpcnet.rpc(idempotent=True, key="key")
+    @rpcnet.rpc(idempotent=True, key="key", spill_over=8)
     async def keyed(self, key: int, cost: float) -> None:
         self.world.moved += cost > 0 and self.world.owners.setdefault(key, self) is not self
         await self._work(cost)

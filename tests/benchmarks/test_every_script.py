@@ -151,7 +151,7 @@ RUNS = {
         "keys.py --seconds=0.5",
         "| calls that reach their conversation's process, 24 callers, with a key | <+>% of <+> |",
         "| an empty call with a key (p50) | <+> µs",
-        "| one key, 64 callers, `spill_over=math.inf` | <+> calls/s in 1 of 6 processes |",
+        "| one key, 64 callers, the default | <+> calls/s in 1 of 6 processes |",
     ),
     "large_messages": Run(
         "large_messages.py --counts=1000",
