@@ -42,7 +42,7 @@ def describe_key(method: MethodDefinition) -> JsonKey:
             break  # The class is not pydantic's, so it has no such settings.
         choices = getattr(field.validation_alias, "choices", [field.validation_alias])
         if nested := [choice.path for choice in choices if len(getattr(choice, "path", ())) > 1]:
-            paths[step] = nested
+            paths[".".join(method.key.path[: step + 1])] = nested
         config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
         # A type such as `Base64Bytes` has its encoder in the metadata.
         has_encoder = any(hasattr(item, "encoder") for item in field.metadata)
@@ -88,7 +88,7 @@ class KeyReader:
             field = next((field for field in fields if field.name == name), None)
             if field is None:
                 raise InvalidInput(f"there is no field {name!r}")
-            value = self._field_in(value, kind, name, step)
+            value = self._field_in(value, kind, rule.path[: step + 1])
             if value is _MISSING:
                 if field.required:
                     raise InvalidInput(f"the field {name!r} is missing")
@@ -96,10 +96,11 @@ class KeyReader:
             kind = field.type
         return None if value is None else key_text(self._converted(value, kind))
 
-    def _field_in(self, value: Any, kind: TypeSchema, name: str, step: int) -> Any:
-        """Return the field with a name, under whichever alias the data has it; ``_MISSING`` if it is not there."""
+    def _field_in(self, value: Any, kind: TypeSchema, path: tuple[str, ...]) -> Any:
+        """Return the last field of a path, under whichever alias the data has it; ``_MISSING`` if it is not there."""
+        name = path[-1]
         candidates = [self._values.fields_in(value, kind).get(name, _MISSING)]
-        candidates += [_at_path(value, path) for path in self._described.paths.get(step, ())]
+        candidates += [_at_path(value, alias) for alias in self._described.paths.get(".".join(path), ())]
         found = [candidate for candidate in candidates if candidate is not _MISSING]
         if any(candidate != found[0] for candidate in found):
             raise InvalidInput(f"the field {name!r} has different values under its aliases")

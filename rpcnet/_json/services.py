@@ -34,8 +34,8 @@ class JsonClass:
 class JsonKey:
     """How the node finds the routing key of a method in JSON that it reads itself; see ``keys.py``."""
 
-    paths: dict[int, list[list[str | int]]] = attrs.field(factory=dict)
-    """Where else a field may be found (pydantic's ``AliasPath``), by the field's position in the path of the key."""
+    paths: dict[str, list[list[str | int]]] = attrs.field(factory=dict)
+    """Where else a field may be found (pydantic's ``AliasPath``), by its path, such as ``order.customer``."""
     encoding: str = "utf8"
     """How a string stands for a key of bytes: ``"utf8"``, ``"base64"`` or ``"hex"``."""
 

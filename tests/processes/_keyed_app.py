@@ -17,7 +17,7 @@ INDEX = int(os.environ.get("RPCNET_WORKER_INDEX", "-1"))
 
 class Order(pydantic.BaseModel):
     customer: uuid.UUID = pydantic.Field(uuid.UUID(int=7), alias="customerId")
-    table: int = 0
+    table: int = pydantic.Field(0, validation_alias=pydantic.AliasChoices("table", pydantic.AliasPath("seat", "table")))
 
 
 @rpcnet.service

@@ -79,8 +79,9 @@ async def from_asyncio_and_gateway(address, style):
         assert [await cluster.stub(Rooms).where(key) for key in KEYS] == owners(KEYS)
         assert [await post("where", room=key) for key in KEYS] == owners(KEYS)
         assert [await post("numbered", number=int(key)) for key in KEYS] == owners(KEYS)
-        for write in (int, str) if style == "fastapi" else (int,):  # there, pydantic reads the JSON
-            assert [await post("serve", order={"table": write(key)}) for key in KEYS] == owners(KEYS)
+        assert [await post("serve", order={"table": int(key)}) for key in KEYS] == owners(KEYS)
+        if style == "fastapi":  # There, pydantic reads the JSON.
+            assert [await post("serve", order={"seat": {"table": f"00{key}"}}) for key in KEYS] == owners(KEYS)
         orders = [{"customerId": customer.hex.upper()} for customer in CUSTOMERS]
         assert [await post("order", order=order) for order in orders] == owners(CUSTOMERS)
         assert [await post("order", order={}) for _ in range(4)] == owners([Order().customer] * 4)
