@@ -59,7 +59,7 @@ class Room:
 
 @rpcnet.service
 class Rooms:
-    """The rooms that one process stores. No call may spill over, because only the owner has the subscribers."""
+    """The rooms that one process stores."""
 
     def __init__(self) -> None:
         self.rooms: dict[str, Room] = {}
@@ -73,13 +73,13 @@ class Rooms:
     async def __aexit__(self, *exception: object) -> None:
         await self._exit_stack.aclose()
 
-    @rpcnet.rpc(key="name", spill_over=math.inf, idempotent=True)
+    @rpcnet.rpc(key="name", idempotent=True)
     async def say(self, name: str, message: Message) -> None:
         """Add a message to a room."""
         self._room(name).merge([message])
         await self._copy(name)
 
-    @rpcnet.rpc(key="name", spill_over=math.inf, end_if_moved=True)
+    @rpcnet.rpc(key="name", end_if_moved=True)
     async def listen(self, name: str) -> AsyncIterator[list[Message]]:
         """Yield the messages of a room now and after each change. Raise ``Unavailable`` when the room moves."""
         room = self._room(name)
@@ -89,7 +89,7 @@ class Rooms:
             yield room.messages
             await changed.wait()
 
-    @rpcnet.rpc(key="name", spill_over=math.inf, idempotent=True)
+    @rpcnet.rpc(key="name", idempotent=True)
     async def exchange(self, name: str, messages: list[Message]) -> list[Message]:
         """Merge the copy of another process, and return the result."""
         room = self._room(name)

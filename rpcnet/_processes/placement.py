@@ -12,8 +12,8 @@ node, and process 1 reports that it has room. The node then makes process 1 the 
 The rules of this file:
 
 * A key only moves if it is an argument of the ``@loaded`` method. Any other key, such as the id of a conversation, may
-  have state in its process that would be lost. For the same reason, a key does not move if its method forbids
-  spill-over. Such calls have no ``affinity`` in the worker process, so :func:`movable_buckets` ignores them.
+  have state in its process that would be lost. For the same reason, a key only moves if its method allows
+  spill-over. Other calls have no ``affinity`` in the worker process, so :func:`movable_buckets` ignores them.
 * A process has *room* if its cache is not full, or has a value that is not in use. It has had that room since the last
   use of that value, or for ever if the cache is not full.
 * A key only moves to room that is older than the key's previous load. Suppose that A was loaded at 10 s, and again at

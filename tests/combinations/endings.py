@@ -5,7 +5,6 @@
 
 import contextlib
 import dataclasses
-import math
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -340,7 +339,7 @@ ENDINGS = {
         Ending(one_thread, {"service_concurrency": 1}),
         Ending(queue_timeout, {"has_short_queues": True}),
         Ending(drain),
-        Ending(moved_key, {"key": "room", "spill_over": math.inf, "end_if_moved": True}),
+        Ending(moved_key, {"key": "room", "end_if_moved": True}),
         Ending(periodic_run, {"is_periodic": True}),
         Ending(stopped_node, {"drain_timeout": 0}),
         Ending(failed_service, {"drain_timeout": 0, "is_fragile": True}),

@@ -14,9 +14,9 @@ The rules of this file:
 * The owner of a bucket is computed when the bucket is first used. After the workers have changed, the previous owner,
   if it is still there, only has to be compared with the new workers.
 * The worker processes of a node are ranked in the same way, with their index in place of the node id.
-* The scores also give a key a second owner, a third, and so on. If the first owner is crowded, a call *spills over* to
-  the next owner that is not. So a hot key spreads over as few workers as it needs (Mirrokni, Thorup and Zadimoghaddam,
-  "Consistent Hashing with Bounded Loads", 2018).
+* The scores also give a key a second owner, a third, and so on. If the program allows it, a call *spills over* from
+  a crowded owner to the next that has room. So a hot key spreads over as few workers as it needs (Mirrokni, Thorup and
+  Zadimoghaddam, "Consistent Hashing with Bounded Loads", 2018).
 * A node is compared with the *whole* loads of the other nodes (``load_estimator.py``). A client with few keys calls few
   nodes, and must not take the other nodes for idle.
 """
