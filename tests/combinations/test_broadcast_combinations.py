@@ -67,7 +67,8 @@ def from_trio(seeds, word, **options):
 
 
 def from_asyncio(seeds, word, **options):
-    return asyncio.run(broadcasts(rpcnet.ext.asyncio.connect_cluster, seeds, word, options))
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # Other tests import trio-asyncio.
+        return runner.run(broadcasts(rpcnet.ext.asyncio.connect_cluster, seeds, word, options))
 
 
 def from_thread(seeds, word, **options):
