@@ -49,7 +49,7 @@ class Lab:
         self.is_broken = True
         return os.getpid()
 
-    @rpcnet.rpc(idempotent=True, key="user")
+    @rpcnet.rpc(idempotent=True, key="user", spill_over=8)
     def serve(self, user: str, *, fails: bool = False) -> int:
         assert not fails
         return os.getpid()
