@@ -6,6 +6,8 @@ partition, and the flag ``writable``, which says that this node's side may conti
 
 * The *voters* are the nodes whose majority, or whatever the strategy requires, is a *quorum*.
 * A voter is *lost* while it is failed, or suspect for longer than a refutation takes (``voters.py``).
+* A verdict that would cost the quorum counts as a suspicion until a refutation could have arrived. When a partition
+  heals, the returning side brings verdicts on nodes that this side has reached all along (``_defer_verdict``).
 * A *stable point* comes when the members have not changed for ``stable_after`` seconds. Conclusions wait for it,
   because the failures of one partition are noticed one by one. Joins, failures, recoveries and departures postpone it,
   by a minute at most.
@@ -83,6 +85,8 @@ from rpcnet.events import (
     NodeInfo,
     NodeJoined,
     NodeReaped,
+    NodeState,
+    NodeSuspected,
     NodeUpdated,
     PartitionDetected,
     PartitionHealed,
@@ -317,6 +321,8 @@ class PartitionMachine:
         self._isolated_until: float | None = None
         self._roll_call: RollCall | None = None
         """Only exists while ``_isolated_until`` is finite, and only with a strategy."""
+        self._deferred: dict[str, NodeFailed] = {}
+        """The verdicts that only count as suspicions so far, by the id of the voter."""
         if last is not None:
             self._adopt(last, now)
         self._hold_back()
@@ -488,6 +494,7 @@ class PartitionMachine:
         if not isinstance(event, NodeEvent):
             return []
 
+        event = self._defer_verdict(event, now)
         # This must be decided before ``apply``, which replaces what was known about the node.
         may_postpone = not isinstance(event, NodeUpdated) or self._waits_for(event.node)
         # With ``keeps_forgotten``, a reaped voter keeps its vote, so a halted side cannot become writable by waiting.
@@ -501,6 +508,38 @@ class PartitionMachine:
             if isinstance(event, NodeJoined) and self._is_whole and not event.node.is_halted:
                 return []  # A new node changes no conclusion, and when a cluster starts, there are very many.
         return self._conclude(now, event.cause)
+
+    def _defer_verdict(self, event: NodeEvent, now: float) -> NodeEvent:
+        """Return the event to process: a suspicion in place of a verdict that would halt this node too early.
+
+        A verdict that this node has seen coming is never deferred, because its voter is lost already. Any other
+        verdict halts the node as late as a suspicion at the same moment would.
+        """
+        voters = self._voters
+        node = event.node
+        earlier_verdict = self._deferred.pop(node.id, None)
+        if earlier_verdict is not None and not node.is_usable and node.id in voters.suspected:
+            voters.apply(earlier_verdict, now, keeps_forgotten=self._is_held_back)  # This event builds on the verdict.
+        if not isinstance(event, NodeFailed) or node.id not in voters.boots or node.id in voters.lost:
+            return event
+        strategy = self._config.strategy
+        if strategy is None or isinstance(strategy, LeaseQuorum):
+            return event  # With a lease, a failure makes the node request the lease, which must not wait.
+        costs_quorum = self._voters_allow() and self._quorum({**voters.lost, node.id: now}) is not True
+        if not costs_quorum:
+            return event
+        self._deferred[node.id] = event
+        suspect = attrs.evolve(node, state=NodeState.SUSPECT)
+        return NodeSuspected(suspect, phi=0.0, accusers=(), at=event.at, cause=event.cause)
+
+    def _apply_unrefuted_verdicts(self, now: float) -> None:
+        """Let the deferred verdicts count whose voters have not refuted them in time."""
+        voters = self._voters
+        for node_id in [node_id for node_id in self._deferred if node_id not in voters.suspected]:
+            verdict = self._deferred.pop(node_id)
+            if node_id in voters.lost:  # Otherwise its death has been confirmed, and it has no vote any more.
+                voters.apply(verdict, now, keeps_forgotten=self._is_held_back)
+                self._postpone(now)
 
     @property
     def _is_whole(self) -> bool:
@@ -530,6 +569,7 @@ class PartitionMachine:
 
     def reset(self, nodes: Iterable[NodeInfo], now: float) -> list[ClusterEvent]:
         """Reload all nodes that membership remembers, including the nodes that have left; the voters stay."""
+        self._deferred.clear()
         self._voters.reset({node.id: node for node in nodes}, now, keeps_forgotten=self._is_held_back)
         self._restart_clock(now)
         return self._conclude(now, 0)
@@ -659,6 +699,8 @@ class PartitionMachine:
         # Count the unrefuted suspects as lost: these are suspect for longer than the spreading time. Then report a
         # large loss, or the end of a partition.
         voters.count_lost(now - self._spreading_time() + _ROUNDING)
+        if self._deferred:
+            self._apply_unrefuted_verdicts(now)
         if not self._voters.lost:
             self._is_suspected = False
             events += self._heal(now, cause)

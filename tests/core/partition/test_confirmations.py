@@ -224,7 +224,7 @@ def test_a_node_that_has_just_halted_sends_no_tally():
     wait([node], 2)
     question = last_question(node)
     assert answer(node, question).tally
-    node.fails(IDS[1:7])
+    node.suspects(IDS[1:7])
     assert answer(node, question).tally is None
 
 

@@ -224,6 +224,49 @@ def test_a_short_suspicion_costs_the_quorum_only_while_it_lasts() -> None:
     assert node.writable
 
 
+def majority_that_hears_a_verdict() -> Watcher:
+    """Return a node that has lost d and e, which now return with their verdict on c."""
+    node = watcher("a", "bcde")
+    node.loses("de")
+    node.fails("c")
+    return node
+
+
+def test_a_verdict_of_the_returning_side_halts_nobody_if_it_is_refuted_in_time() -> None:
+    node = majority_that_hears_a_verdict()
+    node.passes(1.4)
+    assert node.writable
+    node.recovers("c")
+    node.passes(60)
+    assert node.writable
+
+
+def test_an_unrefuted_verdict_halts_as_soon_as_a_suspicion_would_and_holds_the_node_back() -> None:
+    node = majority_that_hears_a_verdict()
+    node.passes(1.5)
+    assert not node.writable
+    node.recovers("c")
+    assert node.has_quorum
+    assert not node.writable
+
+
+@pytest.mark.parametrize("news", ["repeated", "updated", "restart"])
+def test_no_news_about_a_failed_voter_prolongs_its_time_to_refute(news: str) -> None:
+    node = majority_that_hears_a_verdict()
+    node.passes(1)
+    {"repeated": lambda: node.fails("c"), "updated": lambda: node.retags("c"), "restart": node.restart}[news]()
+    node.passes(0.5)
+    assert node.machine.snapshot().is_held_back
+
+
+def test_a_deferred_verdict_ends_with_the_confirmed_death_of_its_voter() -> None:
+    node = watcher("b", "a")
+    node.fails("a")
+    node.hear(DeathConfirmed("a", at=node.now))
+    node.passes(2)
+    assert node.writable
+
+
 def test_a_partition_that_changes_is_detected_again() -> None:
     node = watcher("a", "bcdefg")
     node.loses("efg")

@@ -580,3 +580,22 @@ def test_snapshots_do_not_prove_that_a_missing_voter_has_stopped(
         assert writable([a, b, c, d, e]) == [True] * 5
 
     run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 2])
+def test_the_majority_stays_writable_if_a_partition_heals_just_after_the_minoritys_verdicts(seed: int) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        nodes = await cluster.start(5)
+        await cluster.converged()
+        await trio.sleep(124)
+        async with nodes[0].node.events(rpcnet.WritableChanged) as changes:
+            cluster.partition(nodes[:3], nodes[3:])
+            await trio.sleep(8)
+            assert not nodes[3].node.membership.writable
+            cluster.repair()
+            with trio.move_on_after(20):
+                pytest.fail(f"the majority has reported {await anext(changes)}")
+        assert all(node.node.membership.writable for node in nodes)
+
+    run(scenario, seed=seed)
