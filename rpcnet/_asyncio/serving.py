@@ -28,6 +28,7 @@ from rpcnet._net.rpc.codec_threads import prepare_encoding
 from rpcnet._net.rpc.stream_values import CHUNK, SMALL_BYTES, Encode, send_values
 from rpcnet._services.direct import CLOSE_TIMEOUT, close_iterator
 from rpcnet._util.app_context import note_app_context
+from rpcnet._util.context import is_exiting
 from rpcnet._util.stream_readers import require_whole
 from rpcnet.files import FileBlocks
 
@@ -91,6 +92,7 @@ async def entered_in_asyncio(service: AbstractAsyncContextManager[Any]) -> Async
             note_app_context()  # so that handlers see the context variables that `__aenter__` has set
             entered.set()
             await leave.wait()
+            is_exiting.set(True)
             if failure is not None:
                 raise failure
 

@@ -31,7 +31,7 @@ from trio.lowlevel import current_task, enable_ki_protection
 from rpcnet._middleware.middleware import sole_error
 from rpcnet._services.plain_lifetime import lifetime_of
 from rpcnet._util.app_context import note_app_context
-from rpcnet._util.context import serving_run
+from rpcnet._util.context import is_exiting, serving_run
 from rpcnet._util.lost_work import note_lost_work
 from rpcnet._util.threads import current_serving_run
 from rpcnet.service import definition_of
@@ -305,6 +305,7 @@ class ServiceLifetimes:
         """Move the holder to phase 3, from either of the earlier phases, and start the timeout for leaving."""
         self._entering = None
         self._has_begun_leaving = True
+        is_exiting.set(True)
         self._settled.set()
         if self._loop is not None:
             # Leaving may cancel handlers in the asyncio loop. From now on, their callers get `Unavailable` for that,

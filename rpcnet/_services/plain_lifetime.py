@@ -37,6 +37,7 @@ from typing import Any
 import trio
 
 from rpcnet._util.app_context import note_app_context
+from rpcnet._util.context import is_exiting
 from rpcnet._util.home_thread import HomeThread
 from rpcnet._util.threads import Portal, run_with_portal
 from rpcnet.errors import ConfigError
@@ -164,7 +165,10 @@ async def _in_thread(service: AbstractContextManager[Any], home: HomeThread | No
         """Run the whole life of the service. This is the function of the thread."""
         with service:
             note_app_context()  # Record the context variables that `__enter__` has set.
-            portal.run(stay)  # Like `trio.from_thread.run`.
+            try:
+                portal.run(stay)  # Like `trio.from_thread.run`.
+            finally:
+                is_exiting.set(True)
 
     async def run() -> None:
         try:
@@ -204,6 +208,7 @@ async def _live_at_home(
         note_app_context()
 
     async def leave(*error: Any) -> bool | None:
+        context.run(is_exiting.set, True)  # noqa: FBT003 - positional only
         thread = home
         if home.is_busy:  # A cancelled handler is still running there.
             thread = HomeThread()

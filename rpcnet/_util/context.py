@@ -72,6 +72,9 @@ while_calling: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextV
 own_node: ContextVar[Any] = ContextVar("rpcnet own node", default=None)
 """The node or server whose services the current task or thread belongs to."""
 
+is_exiting: ContextVar[bool] = ContextVar("rpcnet exiting", default=False)
+"""Whether the current code runs for the ``__exit__`` or ``__aexit__`` of a service."""
+
 current_bridge: ContextVar[Any] = ContextVar("rpcnet asyncio bridge", default=None)
 """The ``AsyncioBridge`` of the asyncio service or middleware that the current task belongs to; None outside of them."""
 

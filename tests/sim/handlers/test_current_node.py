@@ -105,3 +105,84 @@ async def test_a_plain_service_gets_a_blocking_client_when_it_starts_and_when_it
         assert await node.stub(Till).ask() == ["a", "a"]
         with pytest.raises(RuntimeError, match="no node serves this code"):
             rpcnet.current_node()
+
+
+def last_caller(kind, outcomes):
+    """Return a service that calls through its node when it exits."""
+
+    class Last:
+        @rpcnet.rpc
+        def ping(self) -> None: ...
+
+    class InThread(Last):
+        def __enter__(self):
+            self.stub = rpcnet.ext.sync.current_node().stub(Ledger)
+
+        def __exit__(self, *error):
+            for method in (self.stub.save, self.stub.job):
+                with pytest.raises(rpcnet.Unavailable, match="has stopped") as failure:
+                    method()
+                outcomes.append(failure.value.never_ran)
+
+    class InTask(Last):
+        async def __aenter__(self):
+            self.stub = (rpcnet.ext.asyncio if kind == "asyncio" else rpcnet).current_node().stub(Ledger)
+
+        async def __aexit__(self, *error):
+            for method in (self.stub.save, self.stub.job):
+                with pytest.raises(rpcnet.Unavailable, match="has stopped") as failure:
+                    await method()
+                outcomes.append(failure.value.never_ran)
+
+    return rpcnet.service(asyncio=kind == "asyncio")(InThread if kind == "plain" else InTask)()
+
+
+@rpcnet.service
+class Ledger:
+    @rpcnet.rpc(idempotent=True)
+    async def save(self) -> None: ...
+
+    @rpcnet.rpc(concurrency=1)
+    async def job(self) -> None: ...
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("kind", ["trio", "asyncio", "plain"])
+async def test_a_call_through_the_node_fails_instead_of_hanging_while_its_service_exits(kind):
+    outcomes = []
+    async with (
+        rpcnet.Node("ledger", services=[Ledger()]) as ledger,
+        rpcnet.Node("till", seeds=[ledger.address], services=[last_caller(kind, outcomes)]) as till,
+    ):
+        await till.stub(Ledger).job()
+    assert outcomes == [True, True]
+
+
+def test_the_call_of_a_background_task_does_not_cancel_a_slow_exit():
+    saved = []
+
+    @rpcnet.service
+    class Poller(Prices):
+        async def __aenter__(self):
+            self.stack, self.is_stopping = AsyncExitStack(), trio.Event()
+            self.nursery = await self.stack.enter_async_context(trio.open_nursery())
+            self.nursery.start_soon(self.poll)
+
+        async def poll(self):
+            await self.is_stopping.wait()
+            await rpcnet.current_node().stub(Ledger).save()
+
+        async def __aexit__(self, *error):
+            async with self.stack:
+                self.is_stopping.set()
+                await trio.sleep(2)
+                saved.append(True)
+                self.nursery.cancel_scope.cancel()
+
+    async def scenario(cluster):
+        [ledger] = await cluster.start(services=lambda _: [Ledger()])
+        async with rpcnet.Node("till", seeds=[ledger.node.address], services=[Poller()], security=cluster.security):
+            pass
+
+    run(scenario)
+    assert saved
