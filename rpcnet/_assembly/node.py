@@ -13,8 +13,8 @@ parts that serve calls. It also drives the life of the node, and calls the metho
     leave             drain (reject new calls, and finish the running ones), and say goodbye to the cluster
 
 The base class also calls other methods that this file overrides: ``_on_table_complete``, ``_for_processes`` and
-``_is_ready_elsewhere`` for the process pools, ``_is_chosen``, ``_is_writable`` and ``_announce`` for periodic methods,
-``_hello`` for each connection, and ``_begin_draining`` in ``leave``.
+``_is_ready_elsewhere`` for the process pools, ``_is_chosen``, ``_is_replaced``, ``_is_writable`` and ``_announce`` for
+periodic methods, ``_hello`` for each connection, and ``_begin_draining`` in ``leave``.
 
 The tasks communicate through the *bus*. ``bus.post`` stores a value, ``bus.latest`` returns the last value of a class,
 and ``bus.changes.request`` sends a command to the membership task. The *registry* is this node's view of all members.
@@ -69,7 +69,7 @@ from rpcnet._core.membership.gossip import GossipQueue
 from rpcnet._core.membership.members import FIRST_VITALS, MemberRecord, check_metadata, node_id_of
 from rpcnet._core.partition.departure import CHECK_INTERVAL, Departure
 from rpcnet._core.partition.partition import PartitionSnapshot
-from rpcnet._core.registry.periodic_choice import RUNNING_TAG, chosen_node, has_substitute, is_finishing, with_periodic
+from rpcnet._core.registry.periodic_choice import chosen_node, has_substitute, is_finishing, with_periodic
 from rpcnet._core.registry.periodic_rest import PeriodicRest
 from rpcnet._core.registry.readiness import is_ready, with_readiness
 from rpcnet._core.registry.snapshots import RegistrySnapshot
@@ -346,7 +346,8 @@ class NodeAssembly(ServerAssembly):
 
     def _check_metadata(self, name: str, tags: Mapping[str, str]) -> None:
         """Raise ``ConfigError`` if a record with this name and these tags would be invalid or too large."""
-        longest = with_periodic(tags, self._single_periodic_methods())  # A resting node lists fewer methods.
+        methods = self._single_periodic_methods()
+        longest = with_periodic(tags, methods, methods)  # Usually, the node lists fewer methods.
         check_metadata(name, longest, self.table.service_names, self.config.gossip.max_metadata_bytes)
 
     def _single_periodic_methods(self) -> dict[str, float]:
@@ -367,10 +368,10 @@ class NodeAssembly(ServerAssembly):
         if self._periodic is not None and self.endpoint.draining.is_set():
             # A draining node is no longer chosen. In another tag, it lists the methods that it is still running, so
             # that no other node starts them.
-            return with_periodic(tags, names & self._periodic.running, RUNNING_TAG)
+            return with_periodic(tags, (), names & self._periodic.running)
         if self._rest is not None:
             names -= self._rest.withheld
-        return with_periodic(tags, names)
+        return with_periodic(tags, names, () if self._periodic is None else self._periodic.announced)
 
     async def _rest_after_halts(self, rest: PeriodicRest) -> None:
         """Leave periodic methods to other nodes while this node's link flaps, until cancelled."""
@@ -424,12 +425,20 @@ class NodeAssembly(ServerAssembly):
             return False  # The node is about to meet the others, and one of them may be chosen.
         if method.schedule is not None and method.schedule.on_each:
             return True
-        # Every node chooses among the nodes that serve this service, and with the same registry they all agree.
-        chosen = chosen_node(snapshot.all_workers(method.service_name, Selector()), method.full_name)
-        if chosen is None or chosen.id != self.local.id:
+        # Another node may still be finishing its last run of the method.
+        return self._has_turn(method) and not is_finishing(snapshot.nodes, method.full_name, self.local.id)
+
+    def _is_replaced(self, method: MethodDefinition) -> bool:
+        """Return whether another node runs a periodic method, and this node is not chosen for it."""
+        if method.schedule is not None and method.schedule.on_each:
             return False
-        # A draining node may still be finishing its last run of the method.
-        return not is_finishing(snapshot.nodes, method.full_name)
+        runs_elsewhere = is_finishing(self.registry.snapshot().nodes, method.full_name, self.local.id)
+        return runs_elsewhere and not self._has_turn(method)
+
+    def _has_turn(self, method: MethodDefinition) -> bool:
+        """Return whether this node is the one for a periodic method. With the same registry, all nodes agree."""
+        chosen = chosen_node(self.registry.snapshot().all_workers(method.service_name, Selector()), method.full_name)
+        return chosen is not None and chosen.id == self.local.id
 
     def _hello(self) -> Hello:
         """Return the first message on a new connection. It is built again if the node's identity has changed."""

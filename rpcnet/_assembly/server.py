@@ -498,6 +498,7 @@ class ServerAssembly:
             drain_timeout=self.config.drain_timeout,
             is_writable=self._is_writable,
             is_chosen=self._is_chosen,
+            is_replaced=self._is_replaced,
             announce_runs=self._announce,
         )
         return {
@@ -512,7 +513,7 @@ class ServerAssembly:
         }
 
     async def _announce(self) -> None:
-        """Tell the cluster which periodic methods still run here during a drain. A standalone server has no cluster."""
+        """Tell the cluster which periodic methods still run here. A standalone server has no cluster."""
 
     def _is_writable(self) -> bool:
         """Return False if a partition forbids this node to run periodic methods."""
@@ -521,6 +522,10 @@ class ServerAssembly:
     def _is_chosen(self, method: MethodDefinition) -> bool:
         """Return whether this node should run a periodic method. A standalone server should, once it has started."""
         return self._has_started
+
+    def _is_replaced(self, method: MethodDefinition) -> bool:
+        """Return whether another node runs a periodic method, and this node is not chosen for it."""
+        return False
 
     def _exit_timeout(self) -> float:
         """Return the seconds that the service objects have for leaving."""

@@ -12,6 +12,9 @@ The rules of this file:
   rhythm survives a restart, or the choice of another node. Runs that become due during a run are skipped.
 * A run lasts until its handler has ended, even if it was cancelled, or middleware has answered in its place.
 * A method with ``processes="all"`` has separate runs for each worker process, so a blocked process delays no other.
+* If another node is chosen during a run, the run may finish. The node then *announces* it, so that the chosen node
+  starts no run meanwhile. A run that outlasts its interval is always announced, because the next run is due already.
+* If both nodes run the method nevertheless, as after a pause of one of them, the node that is not chosen cancels.
 * A node that is about to stop, or *drains*, starts no run. A run that has begun gets ``drain_timeout`` seconds to end.
 """
 
@@ -86,8 +89,9 @@ class PeriodicCalls:
         drain_timeout: seconds for which a run may go on while the node drains.
         is_writable: returns whether the node may run any method.
         is_chosen: returns whether the node is to run a method now, if it is writable and does not drain.
+        is_replaced: returns whether the node is not chosen for a method, and another node has announced a run of it.
         announce_runs: tells the cluster which methods still run here, so that no other node starts them too early. It
-            is called when a run has ended while the node drains.
+            is called when ``announced`` has changed, and when a run has ended while the node drains.
     """
 
     def __init__(
@@ -99,6 +103,7 @@ class PeriodicCalls:
         drain_timeout: float,
         is_writable: Callable[[], bool],
         is_chosen: Callable[[MethodDefinition], bool],
+        is_replaced: Callable[[MethodDefinition], bool],
         announce_runs: Callable[[], Awaitable[None]],
     ) -> None:
         self._peer = endpoint.name, node_id, address  # the caller of each run is the node itself
@@ -106,11 +111,14 @@ class PeriodicCalls:
         self._drain_timeout = drain_timeout
         self._is_writable = is_writable
         self._is_chosen = is_chosen
+        self._is_replaced = is_replaced
         self._announce_runs = announce_runs
         self._warned_at: dict[tuple[str, str], float] = {}
         """When each warning was last logged, by its message and the name of the method."""
         self.running: set[str] = set()
         """The full names of the methods with a run in progress. A draining node announces them in a tag."""
+        self.announced: set[str] = set()
+        """The methods in ``running`` that the node announces even if it does not drain."""
 
     def start(
         self, nursery: trio.Nursery, handlers: Mapping[int, Handler], start: Callable[[IncomingCall], None]
@@ -199,22 +207,29 @@ class PeriodicCalls:
             raise
         finally:
             self.running.discard(method.full_name)
-        if self._draining.is_set():
+        if self._draining.is_set() or method.full_name in self.announced:
+            self.announced.discard(method.full_name)
             await self._announce_runs()
 
     async def _wait_for_end(self, session: _OwnSession, method: MethodDefinition) -> str | None:
         """Wait until a run has ended, and return None. If the run must be cancelled before that, return the reason."""
+        schedule = cast("Schedule", method.schedule)
+        next_due_at = trio.current_time() + schedule.every
         stop_at = math.inf
         while not session.ended.is_set():
             now = trio.current_time()
             # A draining node may finish the run that it has begun, whichever node is chosen now.
-            may_go_on = self._is_writable() and (self._draining.is_set() or self._is_chosen(method))
+            may_go_on = self._is_writable() and (self._draining.is_set() or not self._is_replaced(method))
             if not may_go_on:
                 return "this node no longer has the turn"
             if self._draining.is_set():
                 stop_at = min(stop_at, now + self._drain_timeout)
                 if now >= stop_at:
                     return _DRAINED
+            is_unannounced = not schedule.on_each and method.full_name not in self.announced
+            if is_unannounced and (now >= next_due_at or not self._is_chosen(method)):
+                self.announced.add(method.full_name)
+                await self._announce_runs()
             with trio.move_on_at(min(now + _CHECK_INTERVAL, stop_at)):
                 await session.ended.wait()
         return None

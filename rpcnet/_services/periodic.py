@@ -48,7 +48,7 @@ def periodic(
     The method has no parameters, and may be plain or async. It runs like a handler, but only its own node can call it.
     Runs on one node never overlap, except in different worker processes with ``processes="all"``. A failed run is
     logged, and does not prevent the next run. A node only starts a run while it is ``writable`` and does not drain. If
-    another node takes over the method, the node cancels its run. At a graceful shutdown, a run has ``drain_timeout`` to
+    it is no longer ``writable``, the node cancels its run. At a graceful shutdown, a run has ``drain_timeout`` to
     finish.
 
     Args:

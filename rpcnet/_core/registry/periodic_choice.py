@@ -12,8 +12,8 @@ The rules of this file:
 * A node whose link flaps leaves its methods out of its tag for a while (``periodic_rest.py``).
 * A suspected node stays chosen until it is declared failed. It may still be running the method, because it does not
   suspect itself.
-* A node that is draining before it stops lists the methods that it is still running in another tag. No node starts
-  these methods meanwhile.
+* A node lists in another tag the runs that must finish before another node starts the method: all of its runs while
+  it drains before a stop, and otherwise the runs that ``periodic_calls.py`` announces.
 """
 
 from __future__ import annotations
@@ -27,22 +27,23 @@ from .readiness import is_ready, ready_first
 PERIODIC_TAG = "rpcnet.periodic"
 """The tag whose value is the full names of a node's periodic methods, with commas between them."""
 RUNNING_TAG = "rpcnet.running"
-"""Replaces ``PERIODIC_TAG`` while a node drains. This name is the shorter one, so the tags stay within their limit."""
+"""The tag with the methods whose runs a node announces."""
 
 
-def with_periodic(tags: Mapping[str, str], methods: Collection[str], tag: str = PERIODIC_TAG) -> dict[str, str]:
-    """Return a node's tags with ``methods`` listed under ``tag``, in place of any earlier list."""
-    other_tags = {name: value for name, value in tags.items() if name not in (PERIODIC_TAG, RUNNING_TAG)}
-    return {**other_tags, tag: ",".join(sorted(methods))} if methods else other_tags
+def with_periodic(tags: Mapping[str, str], offered: Collection[str], running: Collection[str] = ()) -> dict[str, str]:
+    """Return a node's tags with the methods that it offers and those that it runs, in place of any earlier lists."""
+    lists = {PERIODIC_TAG: offered, RUNNING_TAG: running}
+    other_tags = {name: value for name, value in tags.items() if name not in lists}
+    return other_tags | {tag: ",".join(sorted(methods)) for tag, methods in lists.items() if methods}
 
 
 def _listed(node: NodeInfo, tag: str) -> list[str]:
     return node.tags.get(tag, "").split(",")
 
 
-def is_finishing(nodes: Iterable[NodeInfo], method: str) -> bool:
-    """Return whether a draining node is still running a method."""
-    return any(node.is_usable and method in _listed(node, RUNNING_TAG) for node in nodes)
+def is_finishing(nodes: Iterable[NodeInfo], method: str, own_id: str) -> bool:
+    """Return whether another node than ``own_id`` has announced a run of a method."""
+    return any(node.is_usable and node.id != own_id and method in _listed(node, RUNNING_TAG) for node in nodes)
 
 
 def chosen_node(serving: Iterable[NodeInfo], method: str) -> NodeInfo | None:

@@ -1,9 +1,9 @@
 """Decides which periodic methods a node leaves to other nodes, because its link flaps.
 
 The oldest writable node runs a periodic method (``periodic_choice.py``). If its link keeps failing, it would take the
-method back after each cut, which cancels the run of a healthy node, and the next cut would cancel its own run. So such
-a node *rests*: it is writable, but *withholds* its periodic methods, which means that its tag does not list them. Nodes
-of all versions choose by that tag, so they all agree. For example::
+method back after each cut, and the next cut would cancel its run. So such a node *rests*: it is writable, but
+*withholds* its periodic methods, which means that its tag does not list them. Nodes of all versions choose by that tag,
+so they all agree. For example::
 
      0 s  The node is halted, because it is cut off.
      5 s  It is writable again, and runs its methods as before.
@@ -19,8 +19,8 @@ The rules of this file:
 * The node withholds its methods as soon as it is halted. Other nodes then never see it writable with these methods.
 * A resting node offers a method again as soon as no other node can run it, and keeps offering it until the next halt.
   If a switch flaps, all nodes rest, and they would otherwise keep passing the method to each other.
-* Taking a method back cancels the run of the other node. So if a run has become due during the rest, the node keeps
-  withholding that method until shortly before its next run.
+* A node of 0.12.0 cancels its run when the method is taken back. So if a run has become due during the rest, the node
+  keeps withholding that method until shortly before its next run.
 """
 
 from __future__ import annotations

@@ -6,7 +6,6 @@ import attrs
 
 from rpcnet._core.registry.periodic_choice import (
     PERIODIC_TAG,
-    RUNNING_TAG,
     chosen_node,
     has_substitute,
     is_finishing,
@@ -52,11 +51,12 @@ def test_a_node_that_is_not_ready_is_the_last_resort():
 
 
 def test_a_draining_node_holds_back_the_methods_that_it_runs_until_it_is_gone():
-    tags = with_periodic({PERIODIC_TAG: "Chat.back_up,Chat.tidy"}, ["Chat.tidy"], RUNNING_TAG)
+    tags = with_periodic({PERIODIC_TAG: "Chat.back_up,Chat.tidy"}, (), ["Chat.tidy"])
     suspected, gone = [NodeInfo("a", "a", "", 1, 0, state, tags) for state in (NodeState.SUSPECT, NodeState.LEFT)]
-    assert is_finishing([node("b", 2), suspected], "Chat.tidy")
-    assert not is_finishing([suspected], "Chat.back_up")
-    assert not is_finishing([node("b", 2), gone], "Chat.tidy")
+    assert is_finishing([node("b", 2), suspected], "Chat.tidy", "b")
+    assert not is_finishing([suspected], "Chat.tidy", "a")
+    assert not is_finishing([suspected], "Chat.back_up", "b")
+    assert not is_finishing([node("b", 2), gone], "Chat.tidy", "b")
 
 
 def test_only_another_node_that_is_writable_and_ready_is_a_substitute():

@@ -78,7 +78,6 @@ def test_the_healthy_majority_finishes_its_runs_while_the_link_of_the_oldest_nod
 
 
 def test_a_minority_whose_link_flaps_leaves_the_method_to_the_majority():
-    # At each repair, the suspicions of the minority can halt a node of the majority for a moment, and cancel its run.
     sweeping = Sweeping()
 
     async def scenario(cluster):

@@ -106,7 +106,7 @@ def test_only_the_writable_side_of_a_partition_runs_it(kind, caplog):
         cluster.repair()
         await cluster.converged(within=120)
         await trio.sleep(40)
-        assert service.running == ({"n0"} if kind is Tidying else everyone)
+        assert service.running == ({"n2"} if kind is Tidying else everyone)  # n0 waits for the end of that run.
 
     run(scenario)
 
@@ -222,15 +222,56 @@ def test_a_cancelled_run_that_goes_on_is_not_overlapped():
     service = Stubborn(seconds=100)
 
     async def scenario(cluster):
-        first, _ = await cluster.start(2, services=lambda _: [service])
+        first, *others = await cluster.start(3, services=lambda _: [service])
         await trio.sleep(15)
-        first.node.health.set_ready(False)
-        await trio.sleep(15)
-        first.node.health.set_ready(True)
-        await trio.sleep(60)
+        cluster.partition(first, others)
+        await trio.sleep(30)
+        cluster.repair()
+        await trio.sleep(55)
         assert [name for name, _ in service.runs] == ["n0", "n1"]
-        await trio.sleep(35)
+        await trio.sleep(60)
         assert [name for name, _ in service.runs] == ["n0", "n1", "n0"]
+
+    run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("delay", [1, 9, 10.2, 24.9])
+def test_a_run_finishes_before_its_method_is_handed_over(delay, caplog):
+    service = Tidying(seconds=25)
+
+    async def scenario(cluster):
+        first, _ = await cluster.start(2, services=lambda _: [service])
+        await trio.sleep(10 - current_environment().wall_clock() % 10 + delay)
+        first.node.health.set_ready(False)
+        await trio.sleep(32 - delay)
+        assert [name for name, _ in service.runs] == ["n0", "n1"]
+        assert service.runs[1][1] - service.runs[0][1] == pytest.approx(30)
+        assert "rpcnet.running" not in first.node.registry.get("n0").tags
+
+    run(scenario)
+    assert "is cancelled" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cause", ["late handover", "pause"])
+def test_of_two_nodes_that_run_a_method_only_the_chosen_one_goes_on(cause):
+    service = Tidying(seconds=1000)
+
+    async def scenario(cluster):
+        first, *_ = await cluster.start(3, services=lambda _: [service])
+        await trio.sleep(10 - current_environment().wall_clock() % 10 + 9.9)
+        if cause == "pause":
+            cluster.pause(first)
+            await trio.sleep(22)
+            cluster.resume(first)
+        else:
+            # The next run is due before the announcement of the running one arrives.
+            await trio.sleep(0.05)
+            first.node.health.set_ready(False)
+        await trio.sleep(5)
+        assert [name for name, _ in service.runs] == ["n0", "n1"]
+        assert service.running == ({"n0"} if cause == "pause" else {"n1"})
 
     run(scenario)
 
