@@ -141,7 +141,7 @@ def _run_application(
     """
     homes = Homes()  # Some services need all of their code to run in one thread, their *home*. This object assigns it.
     # The environment variables that the node has already read. If the application sets one of them while it is loaded,
-    # the node does not see the new value, so `report_changes` below reports that.
+    # the node does not see the new value, which is reported below.
     read_variables = ReadVariables(settings["read_variables"])
     # Whether this process runs the tasks of a `concurrent.futures` executor, instead of the application's services.
     is_executor = settings["is_executor"]
@@ -152,12 +152,7 @@ def _run_application(
         services.extend(await services_of_pool(app, application, settings["arguments"], homes))
         assembly = WorkerProcessAssembly(services, settings, sock, ClaimHolder(claims_descriptor), homes)
         start_default_log()  # This does nothing if the application has configured logging while it was loaded.
-        # One warning is enough for a pool, but no process may serve without a check of callers.
-        read_variables.report_changes(
-            _names_in(settings["middleware"]),
-            _names_in(settings["client_middleware"]),
-            warns=os.environ.get("RPCNET_WORKER_INDEX") == "0",
-        )
+        _report_late_variables(read_variables, settings)
         with trio.CancelScope() as scope:
             # Turn a `sys.exit` in one of the application's signal handlers into a cancellation, so that the services
             # are left properly. An executor has no service to leave, so its running task simply gets the exception.
@@ -223,6 +218,18 @@ def _early_middleware(settings: Mapping[str, Any]) -> list[object]:
     """
     lists = [settings[key] for key in ("middleware", "client_middleware") if isinstance(settings[key], list)]
     return [import_named(name) for names in lists for name in names]
+
+
+def _report_late_variables(read_variables: ReadVariables, settings: Mapping[str, Any]) -> None:
+    """Report the variables that the application has set in vain.
+
+    One warning is enough for a pool, but no process may serve without a check of callers.
+    """
+    read_variables.report_changes(
+        _names_in(settings["middleware"]),
+        _names_in(settings["client_middleware"]),
+        warns=os.environ.get("RPCNET_WORKER_INDEX") == "0",
+    )
 
 
 def _names_in(middleware: str | Sequence[str] | None) -> Sequence[str]:
