@@ -49,8 +49,10 @@ _MAX_SETS = 32
 _MAX_ORDERS = 16
 """For how many buckets of a set the order of all nodes is cached. Only buckets with a crowded owner need that order."""
 _MAX_PROCESS_ORDERS = 4096
+_MAX_HASHES = 4096
 
 
+@lru_cache(maxsize=_MAX_HASHES)
 def _hash_of(node_id: str) -> int:
     return int.from_bytes(blake2b(node_id.encode(), digest_size=8).digest(), "big")
 
@@ -72,6 +74,11 @@ def _order(bucket: int, hashes: Sequence[int]) -> array[int]:
     salt = bucket * _GOLDEN & _WORD
     scores = [_score(salt ^ worker_hash) for worker_hash in hashes]
     return array("i", sorted(range(len(scores)), key=scores.__getitem__, reverse=True))
+
+
+def rank_of(bucket: int, node_id: str) -> int:
+    """Return the score of a node for a bucket. The owner has the highest."""
+    return _score((bucket * _GOLDEN & _WORD) ^ _hash_of(node_id))
 
 
 def owners_of(key: str, nodes: Sequence[NodeInfo]) -> tuple[NodeInfo, ...]:
