@@ -3,18 +3,26 @@
 ``trio.socket.getaddrinfo`` shares a limit of 40 threads with every ``trio.to_thread.run_sync`` of the application. If
 these threads all hang, for example in a database, no name resolves, not even ``localhost``. So lookups have a limit of
 their own. Apart from that, they behave like Trio's: they use IDNA 2008, and a custom resolver of Trio replaces them.
+
+A client forgets its server if the name does not exist, but not during an outage of DNS. So a lookup must tell these two
+cases apart, which glibc does not always do; see :func:`_look_up`.
 """
 
 from __future__ import annotations
 
+import os
 import socket
+from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
+from typing import Any
 
 import trio
 
 from rpcnet._net.addresses import from_socket
 
 _MAX_THREADS = 40
+_RESOLV_CONF = Path("/etc/resolv.conf")
 _limiter: trio.lowlevel.RunVar[trio.CapacityLimiter] = trio.lowlevel.RunVar("rpcnet lookups")
 
 
@@ -28,11 +36,48 @@ async def addresses_of_host(host: str) -> list[str]:
         if _has_custom_resolver():
             entries = await trio.socket.getaddrinfo(host, None, type=socket.SOCK_DGRAM)
         else:
-            look_up = partial(socket.getaddrinfo, _encoded(host), None, type=socket.SOCK_DGRAM)
+            look_up = partial(_look_up, _encoded(host))
             entries = await trio.to_thread.run_sync(look_up, abandon_on_cancel=True, limiter=_own_limiter())
     except UnicodeError as error:  # from IDNA: a label is empty, too long or cannot be encoded
         raise socket.gaierror(socket.EAI_NONAME, "is not a host name") from error
     return list(dict.fromkeys(from_socket(socket_address)[0] for *_, socket_address in entries))
+
+
+def _look_up(name: bytes) -> Sequence[tuple[Any, ...]]:
+    """Call ``getaddrinfo``, and report a failing search domain as a temporary failure. This blocks.
+
+    glibc tries a name with a dot, such as ``db.eu``, as it is before it appends the search domains. If all attempts
+    fail, it reports the first error, "no such name", even if the zone that has the name is only down.
+    """
+    try:
+        return socket.getaddrinfo(name, None, type=socket.SOCK_DGRAM)
+    except socket.gaierror as error:
+        is_relative_with_dot = b"." in name and not name.endswith(b".")
+        if error.errno == socket.EAI_NONAME and is_relative_with_dot:
+            _check_search_domains(name)
+        raise
+
+
+def _check_search_domains(name: bytes) -> None:
+    """Look a name up in each search domain, and raise the first temporary failure."""
+    for domain in _search_domains():
+        try:
+            socket.getaddrinfo(b"%s.%s." % (name, domain.strip(b".")), None, type=socket.SOCK_DGRAM)
+        except socket.gaierror as error:
+            if error.errno == socket.EAI_AGAIN:
+                raise
+
+
+def _search_domains() -> list[bytes]:
+    """Return the search list of the system's resolver; see resolv.conf(5)."""
+    if "LOCALDOMAIN" in os.environ:
+        return os.fsencode(os.environ["LOCALDOMAIN"]).split()
+    try:
+        lines = _RESOLV_CONF.read_bytes().splitlines()
+    except OSError:  # Windows has no such file.
+        return []
+    settings = [line.split() for line in lines if line.startswith((b"search", b"domain"))]
+    return settings[-1][1:] if settings else []  # The last of these lines counts.
 
 
 def _has_custom_resolver() -> bool:

@@ -9,6 +9,7 @@ import pytest
 import trio
 import trio.testing
 
+from rpcnet._net.udp import system_resolver
 from rpcnet._net.udp.udp import RealEnvironment
 
 
@@ -43,6 +44,30 @@ async def test_a_custom_resolver_of_trio_is_used_and_stays_installed():
     trio.socket.set_custom_hostname_resolver(resolver)
     assert await RealEnvironment().resolve("shop.test") == ["10.0.0.7"]
     assert trio.socket.set_custom_hostname_resolver(None) is resolver
+
+
+@pytest.mark.parametrize(
+    ("host", "failing", "errno"),
+    [
+        ("db.eu", b"db.eu.shop.test.", socket.EAI_AGAIN),
+        ("db.eu", b"db.eu.former.test.", socket.EAI_NONAME),
+        ("db.eu.", b"db.eu.shop.test.", socket.EAI_NONAME),
+    ],
+    ids=["a search domain fails", "the name is deleted", "the name is absolute"],
+)
+async def test_a_failing_search_domain_is_a_temporary_failure(host, failing, errno, tmp_path, monkeypatch):
+    def getaddrinfo(name, *_, **__):
+        """Like glibc, report "no such name" for a relative name with a dot, whatever its search domains answer."""
+        raise socket.gaierror(socket.EAI_AGAIN if name == failing else socket.EAI_NONAME, "no address")
+
+    settings = tmp_path / "resolv.conf"
+    settings.write_text("domain former.test\nsearch other.test shop.test.\noptions ndots:1\n", "utf-8")
+    monkeypatch.setattr(system_resolver, "_RESOLV_CONF", settings)
+    monkeypatch.delenv("LOCALDOMAIN", raising=False)
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    with pytest.raises(socket.gaierror) as caught:
+        await RealEnvironment().resolve(host)
+    assert caught.value.errno == errno
 
 
 @pytest.mark.parametrize("host", ["Shop.test", "my_shop", "straße.test", "Bücher.test."])
