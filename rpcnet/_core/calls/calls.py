@@ -111,15 +111,15 @@ class IncomingCalls(dict[int, T]):
         super().__init__()
         self.limit: int = limit
 
-    def begin(self, call_id: int, running: T) -> bool:
-        """Accept a call and return True, or return False if the limit is reached.
+    def begin(self, call_id: int, running: T, allowance: int = 0) -> bool:
+        """Accept a call and return True, or return False if the limit and a further ``allowance`` are reached.
 
         Raises:
             ProtocolError: a call with this number is already in flight.
         """
         if call_id in self:
             raise ProtocolError(f"CALL frame: call {call_id} is in flight already")
-        if len(self) >= self.limit:
+        if len(self) >= self.limit + allowance:
             return False
         self[call_id] = running
         return True

@@ -174,6 +174,7 @@ class ClientSession(Session):
         "_lane",
         "_lane_limit",
         "_lanes",
+        "_last_stuck",
         "_max_calls",
         "_measured",
         "_measured_since",
@@ -220,7 +221,9 @@ class ClientSession(Session):
         self._blocked: deque[trio.Event] = deque()
         """One event for each task that waits because the server's limit of calls in flight is reached."""
         self._stuck_since: float | None = None
-        """When :meth:`warn_if_stuck` first found tasks in ``_blocked``; None again as soon as a call ends."""
+        """When :meth:`warn_if_stuck` first found tasks in ``_blocked``; None again when they have got room."""
+        self._last_stuck: trio.Event | None = None
+        """The last event in ``_blocked`` at that time."""
         self._has_warned = False
         self._request_bytes = ByteSemaphore(config.max_request_bytes)  # Keeps large requests within the server's limit.
         self._incomplete = IncompleteAnswers(config.max_request_bytes)
@@ -696,28 +699,33 @@ class ClientSession(Session):
                     self._make_room()  # This task was woken but will not call, so wake the next task instead.
                 else:
                     self._blocked.remove(event)
+                    if event is self._last_stuck:  # The next task that gets room ends the watch instead.
+                        self._last_stuck = None
                 raise
 
     def _make_room(self) -> None:
         """Wake the first task in :meth:`_wait_for_room`, because a call has ended."""
         if self._blocked:
-            self._stuck_since = None
-            self._blocked.popleft().set()
+            event = self._blocked.popleft()
+            event.set()
+            if self._last_stuck in (event, None):
+                self._stuck_since = None
 
     def warn_if_stuck(self, now: float) -> None:
-        """Warn once if calls wait at the server's limit while no call ends. The endpoint calls this periodically."""
+        """Warn once if calls wait for long at the server's limit. The endpoint calls this periodically."""
         if not self._blocked:
             self._stuck_since = None
         elif self._stuck_since is None:
             self._stuck_since = now
+            self._last_stuck = self._blocked[-1]
         elif now - self._stuck_since >= _STUCK_SECONDS and not self._has_warned:
             self._has_warned = True
             log.warning(
-                "calls to %s are waiting, because the connection has %d calls in flight and none has ended for %.0f s. "
+                "calls to %s have waited for %.0f s, because the connection has %d calls in flight. "
                 "If these are streams or long polls, raise max_calls_per_connection at the server",
                 self.peer_name,
-                self._max_calls,
                 now - self._stuck_since,
+                self._max_calls,
                 extra={"peer": self.peer_name},
             )
 

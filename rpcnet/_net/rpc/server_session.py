@@ -732,8 +732,11 @@ class ServerSession(Session):
     def _accept(self, call: IncomingCall) -> None:
         """Pass a call to the sink, hold it back until the client has read more answers, or refuse it at a limit."""
         config = self._config
-        if not self._incoming.begin(call.call_id, call):  # Too many calls are in flight.
-            limit = config.max_calls_per_connection
+        limit = config.max_calls_per_connection
+        # A client stops counting a call as soon as it resets the call's stream, and sends the next call. That call may
+        # overtake the reset, and the old handler may need time to end. So allow for every call with its own stream.
+        allowance = min(len(self._own_streams), limit)
+        if not self._incoming.begin(call.call_id, call, allowance):  # Too many calls are in flight.
             if self._is_full():  # A refusal would only add to the output that the client does not read.
                 raise ProtocolError(f"CALL frame: more than {limit} calls in flight, and their answers are not read")
             self._refuse_unaccepted(call, f"more than {limit} calls in flight on one connection")

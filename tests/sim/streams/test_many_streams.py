@@ -22,6 +22,7 @@ class Crowd:
         self.gate = trio.Event()
         self.most = 0
         self.now = 0
+        self.cleanup_seconds = 0.0
 
     @rpcnet.rpc
     async def wait(self, number: int) -> AsyncIterator[int]:
@@ -33,6 +34,9 @@ class Crowd:
             yield -number
         finally:
             self.now -= 1
+            if self.cleanup_seconds:
+                with trio.CancelScope(shield=True):
+                    await trio.sleep(self.cleanup_seconds)
 
     @rpcnet.rpc
     async def measure(self, data: bytes) -> int:
@@ -133,11 +137,42 @@ def test_streams_above_the_limit_of_the_server_wait_at_the_caller() -> None:
     play(scenario, server=rpcnet.RpcConfig(max_calls_per_connection=200))
 
 
-def test_calls_that_are_stuck_at_the_limit_are_warned_about_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_long_wait_at_the_limit_is_warned_about_although_other_calls_end(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(pair: Pair) -> None:
         async with trio.open_nursery() as nursery:
-            for _ in range(40):  # For 40 s, calls wait at the limit, but they keep ending.
+            for _ in range(40):
                 nursery.start_soon(pair.stub.produce, 1, 4.0)
+        assert caplog.text.count("raise max_calls_per_connection") == 1
+
+    play(scenario, server=rpcnet.RpcConfig(max_calls_per_connection=4))
+
+
+@pytest.mark.parametrize("loss", [0.0, 0.2])
+def test_a_waiting_call_gets_the_place_of_a_closed_stream_whose_handler_ends_slowly(loss: float) -> None:
+    async def read_one(pair: Pair, number: int) -> None:
+        async with pair.stub.wait(number) as values:
+            pair.first.append(await anext(values))
+            await trio.sleep(number)
+
+    async def scenario(pair: Pair) -> None:
+        pair.crowd.cleanup_seconds = 0.5
+        async with trio.open_nursery() as nursery:
+            for number in range(1, 21):
+                nursery.start_soon(read_one, pair, number)
+        assert sorted(pair.first) == list(range(1, 21))
+
+    play(scenario, server=rpcnet.RpcConfig(max_calls_per_connection=4), loss=loss)
+
+
+def test_calls_that_are_stuck_at_the_limit_are_warned_about_once(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(pair: Pair) -> None:
+        async def keep_calling() -> None:
+            for _ in range(20):
+                await pair.stub.produce(1, 1.0)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(8):  # For 40 s, calls wait at the limit, but each only for a second.
+                nursery.start_soon(keep_calling)
         async with trio.open_nursery() as nursery:
             for number in range(1, 5):
                 nursery.start_soon(pair.read, number)
