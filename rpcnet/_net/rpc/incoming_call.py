@@ -38,6 +38,8 @@ class Binding(enum.Enum):
 
 BOUND = Binding.BOUND
 LOOSE = Binding.LOOSE
+DROPPED_REQUEST = b"dropped"
+"""Takes the place of the body of a call that has ended. It is recognized by its identity."""
 
 
 class ForwardedResponse(Protocol):
@@ -147,6 +149,8 @@ class IncomingCall:
     """The timeout of the call's method, if that timeout has determined the deadline."""
     early_answer: StatusError | None = None
     """The error that :meth:`end_early` has sent, if any. The handler may still run."""
+    caught_cancellations: int = 0
+    """The ``cancelling()`` of an asyncio handler's task, at the time when its stream of results has ended."""
     process: object = None
     """The worker process that has the call now; only set for a call with ``affinity``."""
     on_end: Callable[[IncomingCall], None] | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import attrs
@@ -89,12 +90,17 @@ class Looking:
             return await stub.look()
 
     @rpcnet.rpc
-    async def ask_later(self, node: str, detached: bool) -> None:
+    async def ask_later(self, node: str, detached: bool, ending: str) -> None:
         """Ask it when the call has ended, from a task that outlives it."""
         stub = rpcnet.current_call().node.stub(Looking, node=node)
 
         async def ask() -> None:
             await trio.sleep(1)
+            if not detached:
+                with pytest.raises(RuntimeError, match="its call has ended"):
+                    _ = rpcnet.current_call().arguments
+                with pytest.raises(RuntimeError, match="its call has ended"):
+                    await rpcnet.current_call().read_arguments()
             try:
                 self.later.append((await stub.look()).left)
             except rpcnet.DeadlineExceeded as error:
@@ -106,6 +112,10 @@ class Looking:
                 self.background.start_soon(ask)
         else:
             self.background.start_soon(ask)
+        if ending == "with an error":
+            raise rpcnet.NotFound("no such thing")
+        if ending != "at once":
+            await trio.sleep(0.1 if ending == "after a wait" else 60)
 
     @rpcnet.rpc(allow="role=admin,zone in (eu,us)")
     async def restricted(self, number: int) -> str:
@@ -280,16 +290,18 @@ def test_a_nested_call_inherits_the_remaining_time_unless_it_is_detached() -> No
 
 
 @pytest.mark.medium
-def test_a_task_that_outlives_its_handler_keeps_the_deadline_unless_it_is_detached() -> None:
+def test_a_task_that_outlives_its_handler_only_keeps_the_deadline_of_a_call_that_was_cut_off() -> None:
     async def scenario(three: Three) -> None:
-        with trio.fail_after(0.5):
-            await three.stub(0, 1).ask_later("n2", detached=False)
-            await three.stub(0, 1).ask_later("n2", detached=True)
-        await trio.sleep(2)
-        refused, free = sorted(three.services["n1"].later)
-        assert refused == -1
-        assert free > LONG
-        assert three.services["n2"].runs == ["look"]
+        later = three.services["n1"].later
+        for ending in ("at once", "after a wait", "with an error", "too late"):
+            for detached in (False, True):
+                with trio.move_on_after(0.5), contextlib.suppress(rpcnet.NotFound, rpcnet.DeadlineExceeded):
+                    await three.stub(0, 1).ask_later("n2", detached=detached, ending=ending)
+                await trio.sleep(2)
+                if ending == "too late" and not detached:
+                    assert later.pop() == -1
+                else:
+                    assert later.pop() > LONG
 
     simulate(scenario)
 
