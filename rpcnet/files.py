@@ -41,7 +41,6 @@ import trio
 
 from ._util import file_system
 from ._util.blocks import StreamClosed
-from ._util.stream_readers import require_whole
 from ._util.threads import run_in_thread
 from .errors import Aborted, DataLoss, FailedPrecondition, InvalidArgument, OutOfRange, ResourceExhausted
 
@@ -301,7 +300,6 @@ async def save_file(
         raise InvalidArgument(f"start = {start}: must be at least 0")
     if sha256 is not None and (len(sha256) != 64 or not set(sha256.lower()) <= set("0123456789abcdef")):
         raise InvalidArgument(f"sha256 = {sha256!r:.80}: must be 64 hex digits")
-    require_whole(blocks)
     output = await run_in_thread(_output_for, Path(path), start, None if sha256 is None else sha256.lower())
     await _Transfer(output, progress).run(blocks)
 

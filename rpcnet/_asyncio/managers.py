@@ -43,7 +43,6 @@ from typing import Any, TypeVar
 import trio
 
 from rpcnet._util.blocks import AsyncOnlyStream, StreamClosed
-from rpcnet._util.stream_readers import readers_of
 
 from .bridge import AsyncioBridge, BridgedTask
 from .guest import acquire_bridge
@@ -149,8 +148,6 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         if self._guest_task is None or self._bridge is None:
             raise RuntimeError("the block was not entered")
         self._exited = asyncio.Event()
-        if (readers := readers_of(self._value)) is not None:
-            readers.close(asyncio.current_task())  # The Trio block only ends later, and does not know this task.
         try:
             return await self._end(self._guest_task, error)
         finally:

@@ -25,11 +25,11 @@ from rpcnet._core.codec.bulky import Bulky
 from rpcnet._middleware.middleware import sole_error
 from rpcnet._net.rpc.call_stream import FLUSH_INTERVAL, CallStream
 from rpcnet._net.rpc.codec_threads import prepare_encoding
+from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._net.rpc.stream_values import CHUNK, SMALL_BYTES, Encode, send_values
 from rpcnet._services.direct import CLOSE_TIMEOUT, close_iterator
 from rpcnet._util.app_context import note_app_context
-from rpcnet._util.context import is_exiting
-from rpcnet._util.stream_readers import require_whole
+from rpcnet._util.context import is_exiting, served_call
 from rpcnet.files import FileBlocks
 
 from .guest import bridge_here
@@ -42,7 +42,6 @@ async def send_results(stream: CallStream, values: AsyncIterable[object], encode
     if isinstance(values, FileBlocks):
         await bridge.call(send_values, stream, values, encode)
         return
-    require_whole(values)
     iterator = aiter(values)
     left = CHUNK  # how many more small values may be sent without yielding to the loop
     clock = trio.lowlevel.current_clock().current_time
@@ -62,8 +61,22 @@ async def send_results(stream: CallStream, values: AsyncIterable[object], encode
             if left <= 0:
                 left = CHUNK
                 await asyncio.sleep(0)
+        _check_uncut()
     finally:
         await _close(iterator)
+
+
+def _check_uncut() -> None:
+    """Raise ``CancelledError`` again if the results of a handler have only ended because it has caught that error."""
+    task = asyncio.current_task()
+    call = served_call.get()
+    if task is None or not task.cancelling() or not isinstance(call, IncomingCall):
+        return
+    if call.scope is not None and call.scope.cancel_called:
+        raise asyncio.CancelledError
+    # A middleware may have cancelled the task. But before Python 3.13, a failed task group of the handler also leaves
+    # this count behind. `AsyncioLoop.contained` can tell these cases apart.
+    call.caught_cancellations = task.cancelling()
 
 
 async def _close(iterator: object) -> None:

@@ -30,7 +30,6 @@ import enum
 import functools
 import inspect
 import itertools
-import weakref
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from types import MethodType, NoneType
@@ -41,7 +40,6 @@ import trio
 
 from rpcnet._net.rpc.stream_values import CHUNK, ReceivedValues
 from rpcnet._util.context import COPY_ARGUMENTS, AnyStub, CallableFromAsyncio, current_bridge
-from rpcnet._util.stream_readers import HasReaders, readers_of
 from rpcnet._util.threads import in_asyncio_task
 from rpcnet.files import FileBlocks
 
@@ -53,7 +51,7 @@ _PLAIN_TYPES = (type, str, float, int, dict, NoneType)
 """The usual arguments of ``stub()``, which need no conversion."""
 
 
-class View(TrioReader, HasReaders):
+class View(TrioReader):
     """Wraps a Trio object for asyncio. ``TrioReader`` provides ``_read_in_trio``, which reads a value in a Trio task.
 
     Args:
@@ -67,7 +65,6 @@ class View(TrioReader, HasReaders):
         self.__bridge = bridge
         self.__left = CHUNK
         """How many more values of a stream may be returned without yielding to the loop."""
-        self._readers = readers_of(target)
 
     def __repr__(self) -> str:
         return f"<asyncio view of {self.__target!r}>"
@@ -92,19 +89,8 @@ class View(TrioReader, HasReaders):
     def __aiter__(self) -> Self:
         return self
 
-    def __anext__(self) -> Coroutine[Any, Any, Any]:
+    async def __anext__(self) -> Any:
         """Return the next value of a stream. Yields to the loop at least every 64 values; cancelling loses none."""
-        # The reader is the task that asks. In Python 3.11, `wait_for(anext(values), 1)` runs each read in a new task.
-        return self.__read(self.__note_reader())
-
-    def __note_reader(self) -> weakref.ref[Any] | None:
-        """If the target is the results of a call, record the current task as a reader, and return that task."""
-        if self._readers is None or (task := asyncio.current_task(self.__bridge.loop)) is None:
-            return None
-        self._readers.note(task)
-        return weakref.ref(task)  # A task keeps its error, whose traceback would refer to a strong reference.
-
-    async def __read(self, asker: weakref.ref[Any] | None) -> Any:
         values = self.__target
         bridge = self.__bridge
         if isinstance(values, ReceivedValues):
@@ -115,23 +101,14 @@ class View(TrioReader, HasReaders):
                     self.__left -= 1
                     return value
             # There is no value, or it is time to let other tasks run.
-            if not values.is_cut_short:
-                bridge.check()  # Raise instead of waiting if the run of Trio has ended, or belongs to another loop.
-                self.__note_reader()  # The read may have a task of its own, which waits in the background.
-                await _wait_readable(values, bridge.loop)
+            bridge.check()  # Raise instead of waiting if the run of Trio has ended, or belongs to another loop.
+            await _wait_readable(values, bridge.loop)
             self.__left = CHUNK - 1  # the next statement returns the first value of the new chunk
             for value in values.arrived():
                 return value
-            if values.is_exhausted or (values.is_cut_short and await self.__ends_in_background(asker)):
+            if values.is_exhausted:
                 raise StopAsyncIteration
         return await self._read_in_trio(bridge, values.__anext__)  # an error, a bulky value, or another iterator
-
-    async def __ends_in_background(self, asker: weakref.ref[Any] | None) -> bool:
-        """Return whether a read finds a normal end although the block was left early; see ``stream_readers.py``."""
-        if self._readers is None or self._block is None or asker is None:
-            return False
-        await self._block.wait_for_exit()  # The task that leaves the block may cancel this reader right afterwards.
-        return self._readers.lets_end(asker()) or self._readers.lets_end(asyncio.current_task())
 
 
 class _SizedView(View):

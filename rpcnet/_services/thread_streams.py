@@ -49,7 +49,6 @@ from typing import Any, Generic, TypeVar
 import trio
 
 from rpcnet._types.arrays import is_array
-from rpcnet._util.stream_readers import require_whole
 from rpcnet._util.threads import Portal, ThreadSource, has_real_threads, run_abandonable, run_with_portal
 from rpcnet._util.tracebacks import clear_own_frames
 from rpcnet.files import blocks_of, opened_file
@@ -434,7 +433,6 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
         if not isinstance(values, Iterable) or isinstance(values, (str, bytes, bytearray)):
             raise TypeError(f"expected an iterator, got {type(values).__name__}")
         file = opened_file(values)  # A binary file is sent in blocks. Iterating over it would yield lines.
-        require_whole(values)
         iterator = iter(values) if file is None else blocks_of(file)
         try:
             if self._encode is None:  # Even the first value is only computed on request.

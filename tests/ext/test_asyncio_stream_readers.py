@@ -67,13 +67,14 @@ async def test_a_reader_that_is_cancelled_at_any_moment_loses_no_value():
 
 @pytest.mark.medium
 @in_loops("asyncio")
-async def test_a_second_reader_is_refused_and_the_first_ends_with_the_block():
+async def test_a_second_reader_is_refused_and_the_first_fails_with_the_end_of_the_block():
     async with feeding() as (_, numbers):
         first = asyncio.ensure_future(anext(numbers, "ended"))
         await asyncio.sleep(0)
         with pytest.raises(trio.BusyResourceError):
             await anext(numbers)
-    assert await first == "ended"
+    with pytest.raises(rpcnet.Aborted, match="inside its block"):
+        await first
 
 
 # --- a block that ends by itself

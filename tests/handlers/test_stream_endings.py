@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import logging
 from collections.abc import AsyncIterator
 
 import pytest
@@ -15,7 +14,6 @@ import trio.testing
 import rpcnet
 import rpcnet.ext.asyncio
 from _asyncio_loops import run_in
-from rpcnet._util import stream_readers
 from rpcnet.testing import run
 
 
@@ -199,7 +197,7 @@ def test_an_asyncio_reader_that_is_cancelled_after_the_block_gets_no_error():
     run_in("asyncio", main)
 
 
-async def test_leaving_the_block_ends_a_background_reader_normally():
+async def test_leaving_the_block_fails_a_background_reader():
     async def check(call):
         for is_waiting in (True, False):
             seen, has_read, is_left = [], trio.Event(), trio.Event()
@@ -210,9 +208,9 @@ async def test_leaving_the_block_ends_a_background_reader_normally():
                     await has_read.wait()
                     await trio.testing.wait_all_tasks_blocked()
                 is_left.set()
-                with pytest.raises(rpcnet.Aborted):  # The block's own task has read too, but is not in the background.
+                with pytest.raises(rpcnet.Aborted):
                     await anext(rows)
-            assert seen == [2, "end"]
+            assert seen == [2, "aborted"]
 
     async with rpcnet.Server([Rows()]) as server:
         await check_endless_calls(rpcnet.connect, server.address, check)
@@ -220,12 +218,13 @@ async def test_leaving_the_block_ends_a_background_reader_normally():
 
 async def show(rows, seen, has_read, busy_until, read=anext):
     """Read in the background. After each value, stay busy until an event, if there is one."""
-    while (row := await read(rows, None)) is not None:
-        seen.append(row)
-        has_read.set()
-        if busy_until is not None:
-            await busy_until.wait()
-    seen.append("end")
+    with pytest.raises(rpcnet.Aborted, match="cancel the task that reads"):  # noqa: PT012 - any read may raise
+        while (row := await read(rows, None)) is not None:
+            seen.append(row)
+            has_read.set()
+            if busy_until is not None:
+                await busy_until.wait()
+    seen.append("aborted")
 
 
 def read_with_wait_for(rows, default):
@@ -234,7 +233,7 @@ def read_with_wait_for(rows, default):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("read", [anext, read_with_wait_for])
-def test_leaving_the_block_ends_a_background_reader_of_asyncio_normally(read):
+def test_leaving_the_block_fails_a_background_reader_of_asyncio(read):
     async def check(call):
         for is_waiting in (True, False):
             seen, has_read, is_left = [], asyncio.Event(), asyncio.Event()
@@ -246,7 +245,7 @@ def test_leaving_the_block_ends_a_background_reader_of_asyncio_normally(read):
             with pytest.raises(rpcnet.Aborted):
                 await read(rows, None)
             await reading
-            assert seen == [2, "end"]
+            assert seen == [2, "aborted"]
         async with call() as rows:
             too_late = asyncio.create_task(read_all(rows))  # It only starts when the block is being left.
         with pytest.raises(rpcnet.Aborted):
@@ -260,7 +259,7 @@ def test_leaving_the_block_ends_a_background_reader_of_asyncio_normally(read):
 
 
 @pytest.mark.medium
-def test_a_busy_background_reader_also_ends_normally_after_its_connection():
+def test_a_busy_background_reader_also_fails_after_its_connection():
     async def main():
         seen, has_read, is_left = [], asyncio.Event(), asyncio.Event()
         async with (
@@ -271,23 +270,11 @@ def test_a_busy_background_reader_also_ends_normally_after_its_connection():
             reading = asyncio.create_task(show(rows, seen, has_read, is_left))
             await has_read.wait()
         is_left.set()
-        await reading
-        assert seen == [1, "end"]
+        with pytest.raises(RuntimeError, match="has ended"):
+            await reading
+        assert seen == [1]
 
     run_in("asyncio", main)
-
-
-async def test_a_background_reader_is_warned_about_once_for_each_method(caplog):
-    async def check(call):
-        async with trio.open_nursery() as nursery, call() as rows:
-            nursery.start_soon(read_all, rows)
-            await trio.testing.wait_all_tasks_blocked()
-
-    stream_readers._warn_once.cache_clear()
-    async with rpcnet.Server([Rows()]) as server:
-        await check_endless_calls(rpcnet.connect, server.address, check)
-    warnings = [record.args for record in caplog.records if record.levelno == logging.WARNING]
-    assert warnings == [("Rows.export",), ("Rows.echo",)]
 
 
 async def test_another_task_gets_an_error_if_it_reads_too_late_or_the_block_fails():

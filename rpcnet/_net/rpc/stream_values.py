@@ -34,15 +34,12 @@ from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 
 import trio
 from outcome import Outcome, acapture
-from trio.lowlevel import current_task
 
 from rpcnet._core.codec.bulky import BULKY_BYTES, LIGHT_BYTES, Bulky, is_bulky
 from rpcnet._core.codec.private_copies import OuterCopy
 from rpcnet._services.around import Around
 from rpcnet._services.direct import close_iterator
 from rpcnet._services.thread_streams import CLOSE_TIMEOUT, is_in_memory, values_from_thread
-from rpcnet._util.blocks import StreamClosed
-from rpcnet._util.stream_readers import HasReaders, Readers, require_whole
 from rpcnet._util.threads import Portal, ThreadSource, check_thread
 from rpcnet._util.tracebacks import without_traceback
 from rpcnet.errors import RpcNetError
@@ -73,7 +70,7 @@ class Encode(Protocol):
         """Return the bytes; raise ``Bulky`` if that takes long and ``may_block`` is False."""
 
 
-class ReceivedValues(HasReaders, Generic[T]):
+class ReceivedValues(Generic[T]):
     """The values that arrive on a stream, as an async iterator.
 
     Each ``__anext__`` takes one of two paths::
@@ -92,7 +89,6 @@ class ReceivedValues(HasReaders, Generic[T]):
         stream: the stream.
         decode: turns bytes into a value.
         explain: turns the error that ended the stream into the one that is raised.
-        readers: records who reads the results of a call; None for requests.
         is_bulky: returns whether a thread should decode a value.
     """
 
@@ -104,7 +100,6 @@ class ReceivedValues(HasReaders, Generic[T]):
         "_failure",
         "_is_bulky",
         "_left",
-        "_readers",
         "_stream",
         "_thread",
     )
@@ -114,7 +109,6 @@ class ReceivedValues(HasReaders, Generic[T]):
         stream: CallStream,
         decode: Callable[[bytes], T],
         explain: Callable[[Exception], Awaitable[Exception]] | None = None,
-        readers: Readers | None = None,
         *,
         is_bulky: Callable[[bytes], bool] = is_bulky,
     ) -> None:
@@ -122,7 +116,6 @@ class ReceivedValues(HasReaders, Generic[T]):
         self._decode = decode
         self._is_bulky = is_bulky
         self._explain = explain
-        self._readers = readers
         self._failure: Exception | None = None
         """An error that :meth:`chunk` has met, and raises in its next call."""
         self._bulky: bytes | None = None
@@ -143,8 +136,6 @@ class ReceivedValues(HasReaders, Generic[T]):
         """
         if get_ident() != self._thread:
             check_thread(self._thread)
-        if self._readers is not None:
-            self._readers.note(current_task())
         if self._left > 0:
             # The fast path. Only a long value can be bulky, and `_defer` returns True if it has parked such a value.
             body = self._stream.receive_nowait()
@@ -180,11 +171,6 @@ class ReceivedValues(HasReaders, Generic[T]):
         # `has_ended` is about the sender. `is_over` means that this end has stopped reading, so values may be lost.
         is_complete = stream.has_ended and stream.error is None and not stream.is_over
         return is_complete and self._bulky is None and not stream.unread_bytes
-
-    @property
-    def is_cut_short(self) -> bool:
-        """Whether the call's block was left without an error before the last value, and nothing is left to read."""
-        return isinstance(self._stream.error, StreamClosed) and self._bulky is None
 
     def _next_light(self) -> bytes | None:
         """Take the next value from the stream. Return None if none has arrived, or if it is bulky and so is parked."""
@@ -268,7 +254,6 @@ async def send_values(stream: CallStream, values: AsyncIterable[T] | Iterable[T]
     Raises:
         ResourceExhausted: a value is above the other side's limit.
     """
-    require_whole(values)
     file = opened_file(values)
     if file is not None:
         await _send_all(stream, FileBlocks(blocks_of(file)), encode)
@@ -324,6 +309,8 @@ async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode
             if left <= 0:
                 left = CHUNK
                 await trio.lowlevel.checkpoint()
+    # A generator may have caught its cancellation and returned. Its values must not seem to be complete.
+    await trio.lowlevel.checkpoint_if_cancelled()
 
 
 def _sender_without_waiting(stream: CallStream) -> Callable[[bytes], bool]:

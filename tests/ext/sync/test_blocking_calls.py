@@ -420,7 +420,7 @@ def test_a_stream_that_was_read_to_its_end_stays_ended_after_its_block(stub):
 @pytest.mark.parametrize("is_waiting", [True, False])
 @pytest.mark.parametrize("is_bidirectional", [False, True])
 @pytest.mark.parametrize("has_middleware", [False, True])
-def test_leaving_the_block_ends_a_reading_thread_normally_only_if_it_is_waiting(
+def test_leaving_the_block_fails_a_reading_thread(
     stub, shop, with_middleware, is_waiting, is_bidirectional, has_middleware
 ):
     def requests():
@@ -447,10 +447,7 @@ def test_leaving_the_block_ends_a_reading_thread_normally_only_if_it_is_waiting(
                 assert not showing.done()
                 time.sleep(0.001)
         is_left.set()
-        if is_waiting:
-            assert showing.result(PATIENCE) == "end"
-        else:
-            assert "inside their block" in str(showing.exception(PATIENCE))
+        assert "inside their block" in str(showing.exception(PATIENCE))
         with pytest.raises(RuntimeError, match="inside their block"):
             next(numbers)
     assert is_bidirectional or shop.events.get(timeout=PATIENCE) == "cancelled"
