@@ -150,21 +150,25 @@ def test_hooks_and_middleware_read_it_around_a_batch_and_get_zero_after_the_dead
     @rpcnet.hook
     def before(call):
         if call.method == "Waiting.in_batch":
+            calls.append(call)
             readings.append(call.time_remaining())
 
     async def around(call, proceed):
         result = await proceed()
         if call.method == "Waiting.in_batch":
-            calls.append(call)
             readings.append(call.time_remaining())
         return result
 
     async def use(node):
-        await node.stub(Waiting, timeout=5).in_batch(2)
-        readings.append(calls[0].time_remaining())  # The clock of this task is 6 s behind the worker's.
-        assert readings == about(5, 3, 3)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.stub(Waiting, timeout=5).in_batch, 2)
+            await trio.sleep(1)
+            readings.append(calls[0].time_remaining())  # The clock of this task is 6 s behind the worker's.
+        assert readings == about(5, 4, 3)
+        with pytest.raises(rpcnet.DeadlineExceeded):
+            await node.stub(Waiting, timeout=5).in_batch(6)
         await trio.sleep(10)
-        assert calls[0].time_remaining() == 0
+        assert [call.time_remaining() for call in calls] == [None, 0]
 
     simulate(use, drift=0.1, middleware=[before, around])
 
