@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -43,7 +42,7 @@ async def addresses_of_host(host: str) -> list[str]:
     return list(dict.fromkeys(from_socket(socket_address)[0] for *_, socket_address in entries))
 
 
-def _look_up(name: bytes) -> Sequence[tuple[Any, ...]]:
+def _look_up(name: bytes) -> list[Any]:
     """Call ``getaddrinfo``, and report a failing search domain as a temporary failure. This blocks.
 
     glibc tries a name with a dot, such as ``db.eu``, as it is before it appends the search domains. If all attempts
