@@ -175,6 +175,8 @@ class ServerAssembly:
 
     lifetimes: ServiceLifetimes | None = None
     """Enters and leaves the service objects; None until :meth:`run` has prepared them."""
+    waits_for_services = False
+    """Whether the service objects may take any time to exit, because whoever stops the process can kill it."""
 
     # The table of handlers has the application's services and the built-in ones. When `health`, `_host` and the
     # built-in services are created, the endpoint, the clock and the table do not exist yet. So these parts get
@@ -224,8 +226,6 @@ class ServerAssembly:
 
         self.is_killed = False
         """Whether to skip the goodbye, as if the process were killed; for simulations."""
-        self.waits_for_services = False
-        """Whether the service objects may take any time to exit, because whoever stops the process can kill it."""
         self.is_command = False
         """Whether ``rpcnet run`` or ``rpcnet agent`` runs the server, instead of a program of the user."""
         self._lifetime: AbstractAsyncContextManager[None] | None = None
