@@ -6,6 +6,7 @@ It runs functions instead of services, so it has a table of its own.
 import asyncio
 import multiprocessing
 import os
+import random
 import sys
 import time
 import types
@@ -118,6 +119,9 @@ for place in PLACES:
     place.near = PLACES - {place}
 
 
+DICE = [random.Random(1)]
+
+
 def work(directory, ending, shared, item):
     """Note the run, change both arrays, and return what they had."""
     own, text = item
@@ -141,6 +145,7 @@ def work(directory, ending, shared, item):
         text,
         state_of_worker().get("unit"),
         os.environ.get("DEVICE") == os.environ["RPCNET_WORKER_INDEX"],
+        DICE[0].random(),
     )
 
 
@@ -210,9 +215,11 @@ def refilled_items(case):
 
 
 def check_results(case, outcomes, shared):
+    drawn = [outcome[-1] for outcome in outcomes if not isinstance(outcome, Exception)]
+    assert len(set(drawn)) == len(drawn), "two tasks have drawn the same number"
     for number, outcome in enumerate(outcomes):
         if not isinstance(outcome, Exception):
-            own, total, *others = outcome
+            own, total, *others, _ = outcome
             assert total / len(shared) in (range(1, COUNT + 1) if case.keeps_globals else [1])
             assert set(own) == {number + 100}, "an item has changed after it was taken"
             assert others == [text_of(case, number), "kg" if case.initializes else None, case.has_env]

@@ -78,7 +78,7 @@ from rpcnet.ext.sync._clients import Method
 from rpcnet.ext.sync._jobs import NEVER, BridgedTask, Job, Mailbox
 
 from ._errors import Failure, WorkerLost, summary_of, timeout_error
-from ._groups import POLL_INTERVAL, FirstRun, Group, Outcome, Task
+from ._groups import POLL_INTERVAL, FirstRun, Group, Outcome, Task, changed_inputs
 from ._journal import Remains
 from ._pickles import Pickle, pack, unpack
 from ._project.accesses import FileReport
@@ -87,6 +87,7 @@ from ._project.parcels import Parcel, Progress, hosts_far_ahead
 from ._script.functions import FunctionPickles, RememberedFunctions
 from ._script.kept import Kept
 from ._script.picklers import Contents
+from ._script.state import ScriptState, Surroundings
 from ._service import INSTALL, LOADING, Reply, Stage, Tasks
 from ._statistics import ExecutorStatistics
 from ._unequal_hosts import UnequalHosts, all_but
@@ -138,8 +139,7 @@ class Options(NamedTuple):
     """Whether the workers can open files of the script, because all are on this machine."""
     counts_calls: bool
     """Whether a worker is replaced after a number of calls."""
-    initializer: Contents
-    """What the initializer's pickle contains. It keeps those classes alive, because results may refer to them."""
+    script: ScriptState
 
 
 class Dispatcher:
@@ -223,6 +223,17 @@ class Dispatcher:
 
         self._cluster._run("connecting to the workers", follow_slots)  # noqa: SLF001 - private only for users
         self._thread.start()
+
+    @property
+    def script(self) -> ScriptState:
+        """Finds what tasks need from the script beside their pickles."""
+        return self._options.script
+
+    def surroundings(self, contents: Contents) -> Surroundings:
+        """Return the state of the script for the tasks with some contents. This raises if pickling it fails."""
+        surroundings = self.script.surroundings(contents, in_files=self.uses_files)
+        self.advisor.check_modules(surroundings.modules)
+        return surroundings
 
     @property
     def is_inherited(self) -> bool:
@@ -572,13 +583,15 @@ class Dispatcher:
             target = remote.target.changed(where=all_but(avoided), hold_verdict=verdict.hold)
             remote = RemoteMethod.of(remote.caller, target, remote.config)
         # `limits` is the header of the chunk: when the worker must stop, and what else it has to know.
+        surroundings = group.surroundings  # A `map` may replace it at any time.
         limits = group.limits(self.workers)._replace(
             digest=function.digest,
-            settings=group.settings,
+            surroundings=surroundings.header,
             may_repeat=self._may_repeat(chunk),
             supplements=[task.supplement for task in tasks],
+            seeds=[task.seeds for task in tasks],
         )
-        parts = pack([task.arguments for task in tasks], limits)
+        parts = pack([*surroundings.pickles, *[task.arguments for task in tasks]], limits)
         request = prepare_call(remote, (self._function_parts(chunk), parts), {})
         # `request` is usually the serialized request. But if the call cannot take the client's fast path, `request` is
         # an async function that makes the call, and so needs a Trio task. `NEVER` means that the call has no deadline.
@@ -712,6 +725,9 @@ class Dispatcher:
         that the tasks have used, which may lead to warnings.
         """
         outcomes = {task.position: outcome for task, outcome in zip(chunk.tasks, in_order, strict=False)}
+        for position, error in changed_inputs(chunk.function, chunk.tasks, outcomes):
+            outcomes[position] = partial(OSError, error)
+            self.note_failure(chunk.group, f"OSError: {error}", host)
         if in_order and isinstance(in_order[0], Pickle):
             self._hosts.note_result(host, chunk.tasks[0])
         if files is not None:
@@ -744,7 +760,6 @@ class Dispatcher:
         sizes = function.size, chunk.tasks[0].arguments.size
         self.advisor.note_costs(group.contents, sizes, copying, reply.run_seconds)
         self.advisor.note_reports(reply.reports, group.contents, self.workers)
-        self.advisor.check_files([*function.pickles, chunk.tasks[-1].arguments])
 
     def _after_loss(self, chunk: _Chunk, error: RpcNetError) -> _OutcomesAndRest:
         """Handle a call that has ended with an error of rpcnet, so that nothing is known about its tasks."""

@@ -33,20 +33,21 @@ from rpcnet._hosts.selection import find_project
 from rpcnet._hosts.variables import Env, Variables
 from rpcnet._util.checks import is_number, is_whole_number
 from rpcnet._util.garbage import is_collecting
-from rpcnet._util.hidden import Hidden, hides_variables
+from rpcnet._util.hidden import hides_variables
 from rpcnet.errors import ConfigError
 from rpcnet.processes import MAX_WORKERS
 
 from ._blocks import Repeats
 from ._errors import summary_of
-from ._groups import Batch, Submission, Task
+from ._groups import Jobs, Submission, Task
 from ._interrupts import InterruptibleFuture
 from ._map import Map
 from ._pickles import Pickle, check_size
 from ._project.files import ProjectFiles
 from ._script.generators import GeneratorCopies
 from ._script.initializers import pickled_initializer
-from ._script.picklers import Contents, TaskPickler
+from ._script.picklers import TaskPickler
+from ._script.streams import CallSeeds, TaskSeeds
 from ._script.type_hints import despite_annotations
 from ._service import Grant, Tasks
 from ._statistics import ExecutorStatistics
@@ -130,9 +131,9 @@ class ClusterExecutor(Executor):
         self._max_tasks_per_child = _checked_count("max_tasks_per_child", max_tasks_per_child)
         _check_not_exiting()
         task_timeout = _checked_timeout(task_timeout)
-        contents = Contents()  # Records which classes and globals of the script the initializer's pickle contains.
+        pickled, script = pickled_initializer(initializer, initargs)
         # The workers' service unpickles what it is sent, so it only starts with a `Grant`, which is its permission.
-        grant = Grant(_pickled_initializer(initializer, initargs, contents), task_timeout)
+        grant = Grant(pickled, task_timeout)
         self._latest_long_task: Callable[[], Submission | None] = lambda: None
         """A weak reference to the latest task with a long pickle; see :meth:`_pickle`. At first it returns None."""
 
@@ -158,7 +159,7 @@ class ClusterExecutor(Executor):
                     keeps_globals=keep_globals,
                     uses_files=hosts is None,  # Workers on this machine can get long buffers as files in memory.
                     counts_calls=self._max_tasks_per_child is not None,
-                    initializer=contents,
+                    script=script,
                 )
                 files.open()
                 self._dispatcher = Dispatcher(cluster, options, files, roster)
@@ -247,23 +248,29 @@ class ClusterExecutor(Executor):
         kwargs: object,
         failures: Failures | None = None,
         *,
-        batch: Batch | None = None,
+        jobs: Jobs | None = None,
     ) -> Submission:
         """Pickle a task and queue it, for ``submit`` and for joblib. An error of pickling goes to ``future``.
 
         The dispatcher keeps tasks in *groups*. Return the new group, which has only this task and sets its future.
 
         ``submit`` passes ``failures``, which records an error of the task, for a warning if the script never reads it.
-        joblib passes ``batch`` instead, which marks the tasks of one of its calls: they do not need each other's files.
+        joblib passes ``jobs`` instead, because the tasks of one of its calls belong together like those of a ``map``.
         """
         self._check_open()
         group = Submission(future)
         begun = time.perf_counter()
         group.failures = failures or Failures(is_read=True)  # joblib always reads the results of its futures.
-        group.batch = batch or group.batch  # Outside joblib, each group has a batch of its own.
+        if jobs is None:
+            call_seeds = CallSeeds(self._dispatcher.script.generators)
+            position = 0
+        else:
+            group.batch, call_seeds, position = jobs
+            group.contents.shares_memmaps = True
         try:
             # This calls `_pickle`. If that fails, it tries again with unpicklable annotations as text.
             pickled = despite_annotations(self._pickle, group, fn, args, kwargs)
+            group.surroundings = self._dispatcher.surroundings(group.contents)
         except Exception as error:  # noqa: BLE001 - pickling runs code of the application
             error.add_note("the function or the arguments of the task cannot be pickled")
             explain_pickling(error, group.contents)
@@ -272,10 +279,9 @@ class ClusterExecutor(Executor):
         else:
             group.size = pickled.size
             group.pickling_seconds = time.perf_counter() - begun
-            # Workers import modules from their files, so they may miss an assignment such as `config.DEBUG = True` in
-            # the script. `settings` lists such variables. The workers check them, and the executor warns of a miss.
-            group.settings = self._dispatcher.advisor.check_modules(group.contents)
-            self._dispatcher.add(group, [Task(0, pickled)])  # The only task of its group has the index 0.
+            seeds = call_seeds.of(group.contents.generators | group.generators)
+            # The only task of its group has the index 0.
+            self._dispatcher.add(group, [Task(0, pickled, seeds=TaskSeeds(position, seeds) if seeds else None)])
         return group
 
     def _pickle(self, group: Submission, fn: object, args: object, kwargs: object) -> Pickle:
@@ -303,7 +309,7 @@ class ClusterExecutor(Executor):
 
         if dispatcher.keeps_globals:
             # `remembered` reuses the pickler of a function that was submitted before.
-            function_pickler, pickled = dispatcher.remembered.pickled(
+            function_pickler, pickled, group.generators = dispatcher.remembered.pickled(
                 fn, ordered, group.contents, in_files=dispatcher.uses_files
             )
             group.function = function_pickler.result
@@ -397,15 +403,6 @@ def _checked_timeout(seconds: float | None) -> float | None:
     if seconds is not None and not (is_number(seconds) and seconds > 0):
         raise ConfigError(f"task_timeout = {seconds!r}: must be a number of seconds above 0")
     return None if seconds is None or seconds > _LONGEST_TIMEOUT else float(seconds)
-
-
-def _pickled_initializer(initializer: object, args: Iterable[object], contents: Contents) -> Hidden[list[bytes]]:
-    """Return the pickle of the initializer. ``Hidden`` keeps it out of ``repr``, because it may contain secrets."""
-    try:
-        return Hidden(pickled_initializer(initializer, args, contents))
-    except Exception as error:
-        explain_pickling(error, contents)
-        raise
 
 
 def _check_not_exiting() -> None:

@@ -16,19 +16,21 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from rpcnet._core.codec.shared_parts import SHARED_BYTES
 
 from ._blocks import Repeats
+from ._files import FileRange
 from ._pickles import Pickle
 from ._script.functions import FunctionPickles
 from ._script.picklers import Contents, TaskPickler
+from ._script.state import Surroundings
+from ._script.streams import CallSeeds, TaskSeeds
 from ._service import Limits, Reply, call
 from ._warnings.unread import Failures
-from ._warnings.watches import Setting
 
 if TYPE_CHECKING:
     from rpcnet._clients.verdicts import Verdict
@@ -55,6 +57,8 @@ _MAX_COPIED_BYTES = 16 << 20
 Each task needs its own copy of those arrays. Unless they are in files that it can map, the worker makes that copy for
 all tasks of a chunk but the last, which uses the arrays that the call has brought. Beyond this size, a copy costs as
 much as a call."""
+
+NO_SURROUNDINGS = Surroundings()
 
 Outcome: TypeAlias = Pickle | Callable[[], BaseException]
 """A result, or a function that makes the exception."""
@@ -83,6 +87,8 @@ class Task(NamedTuple):
     supplement: tuple[int, ...] | None = None
     """The indices of further pickles in ``Group.function`` that this task needs, which are called *supplements*. For
     example, an item of a ``map`` may be an object of a class of the script that the function's own pickle lacks."""
+    seeds: TaskSeeds | None = None
+    """What the worker needs to give the task its own random numbers; None if the task has no generator."""
     refused_by: frozenset[str] = frozenset()
     """The hosts that cannot load the task, or on which its first run has failed."""
     is_alone: bool = False
@@ -117,6 +123,23 @@ def value_of(outcome: Outcome) -> Any:
         raise
 
 
+def changed_inputs(
+    function: FunctionPickles, tasks: list[Task], outcomes: dict[int, Outcome]
+) -> Iterator[tuple[int, str]]:
+    """Yield the position and an error message for each result whose task may have read a changed file.
+
+    A huge memmap is not copied when its task is submitted, so its file must stay as it is until the task has ended.
+    """
+    common = [buffer for pickled in function.pickles for buffer in pickled.buffers if isinstance(buffer, FileRange)]
+    for task in tasks if common else [task for task in tasks if task.arguments.buffers]:
+        for buffer in (*common, *task.arguments.buffers):
+            has_result = isinstance(outcomes.get(task.position), Pickle)
+            if has_result and isinstance(buffer, FileRange) and buffer.file.has_changed():
+                problem = f"{buffer.file.path} has changed while a task was using its memmap"
+                yield task.position, f"{problem}; wait for the tasks first, or write to a new file"
+                break
+
+
 class Batch:
     """Identifies one ``submit``, one ``map`` or one call of joblib.
 
@@ -128,6 +151,15 @@ class Batch:
     """Whether the mirror, which copies files to the hosts, has been told of the first task of the batch."""
 
 
+class Jobs(NamedTuple):
+    """Says which jobs of a call of joblib a task has."""
+
+    batch: Batch
+    seeds: CallSeeds
+    position: int
+    """How many jobs of that call precede those of the task."""
+
+
 class Group:
     """Tasks with the same function. The lock of the dispatcher guards all mutable attributes."""
 
@@ -136,8 +168,8 @@ class Group:
         """The pickles of the function. A ``map`` replaces this value when its items need further supplements."""
         self.contents = contents
         """The classes, globals and modules of the script that the pickles of the group refer to."""
-        self.settings: list[Setting] = []
-        """The variables of modules that the script has changed, and that workers should check for a warning."""
+        self.surroundings = NO_SURROUNDINGS
+        """What the tasks must see of the script beside their pickles, such as the settings of its modules."""
         self.failures = Failures()
         """Counts the failed tasks, for a warning if the script never reads their results."""
         self.pickling_seconds = 0.0
@@ -240,6 +272,8 @@ class Submission(Group):
         """The values in the task's long pickle. If the next task has them too, both pickles can share memory. This is
         reset to None when the next task has been pickled, or when this task has ended."""
         self._future = future
+        self.generators: dict[int, object] = {}
+        """With ``keep_globals``: the random generators in the task's arguments that get streams, by their serials."""
         self.size = 0
         """The size of the task's pickle in bytes."""
 

@@ -26,7 +26,6 @@ while it is being submitted, because ``_lock`` is not held during that step.
 from __future__ import annotations
 
 import copy
-import operator
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -40,9 +39,9 @@ from typing import Any, TypeAlias
 from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase, SequentialBackend
 
 from ._dispatcher import Dispatcher
-from ._groups import Batch, Submission, chunk_seconds
+from ._groups import Batch, Jobs, Submission, chunk_seconds
 from ._script.generators import GeneratorCopies
-from ._warnings.watches import Overwritten
+from ._script.streams import CallSeeds, run_batches
 
 _LEAST_SECONDS = 0.1
 """The shortest time that a batch should run.
@@ -70,18 +69,15 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         """How many batches may run concurrently."""
         self._asked_n_jobs = 1
         """The ``n_jobs`` of the ``Parallel`` object, which may be negative."""
-        self._call = Batch()
-        """Identifies the current call of the ``Parallel`` object, for ``mirror=``.
-
-        Despite its name, the executor's class ``Batch`` has nothing to do with joblib's batches.
-        """
+        self._next_jobs: Jobs | None = None
+        """Identifies the current call of the ``Parallel`` object, and counts its jobs; None before the first call."""
         self._latest_seconds: float | None = None
         """How long the latest batch has run in its worker; None if joblib's own measurement should count."""
         self._callbacks = ThreadPoolExecutor(1, "rpcnet joblib")
         """The thread for joblib's callbacks; see :meth:`_hand_over`."""
         self._lock = threading.RLock()
-        self._waiting: deque[tuple[Future[Any], object]] = deque()
-        """The batches that the executor has not got yet, each with its future."""
+        self._waiting: deque[tuple[Future[Any], object, Jobs]] = deque()
+        """The batches that the executor has not got yet, each with its future and its place in the call."""
         self._running: dict[Future[Any], Submission | None] = {}
         """The batches that the executor has. The value is None while the batch is being submitted."""
 
@@ -117,7 +113,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         return self._n_jobs
 
     def start_call(self) -> None:
-        self._call = Batch()
+        self._next_jobs = self._first_jobs()
         # With `keep_globals`, the executor reuses the pickles of functions. Drop them, so that this call sees globals
         # that were changed in place.
         self._dispatcher.remembered.clear()
@@ -127,6 +123,10 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         while isinstance(stale, Queue) and not stale.empty():
             stale.get_nowait()
         self._dispatcher.on_more_workers[self._on_more_workers] = None  # This dictionary is a set of callbacks.
+
+    def _first_jobs(self) -> Jobs:
+        # Despite its name, the executor's class `Batch` stands for the whole call, and not for one of joblib's batches.
+        return Jobs(Batch(), CallSeeds(self._dispatcher.script.generators), 0)
 
     def stop_call(self) -> None:
         self._dispatcher.on_more_workers.pop(self._on_more_workers, None)
@@ -179,12 +179,15 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
                         batches.appendleft(_MergedBatch([batches.popleft() for _ in range(count)]))
         return size
 
-    def submit(self, func: object, callback: Callback | None = None) -> Future[Any]:
+    def submit(self, func: Any, callback: Callback | None = None) -> Future[Any]:
         """Queue the batch ``func``, and return its future. joblib's ``callback`` gets that future when it is done."""
         _copy_generators(func)
         future = Future[Any]()
         future.add_done_callback(partial(self._hand_over, callback))
-        self._waiting.append((future, func))
+        with self._lock:
+            jobs = self._next_jobs or self._first_jobs()
+            self._next_jobs = jobs._replace(position=jobs.position + len(func))
+            self._waiting.append((future, func, jobs))
         self._start_batches()
         return future
 
@@ -249,19 +252,17 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     def _start_batches(self) -> None:
         """Give waiting batches to the executor, as far as ``n_jobs`` allows."""
         while (batch := self._next_batch()) is not None:
-            future, function = batch
+            future, function, jobs = batch
+            parts = _parts_of(function)
             try:
-                call = _for_kept_function(function) if self._dispatcher.keeps_globals else (function, ())
+                call = _for_kept_function(parts) if self._dispatcher.keeps_globals else (run_batches, (parts,))
                 # `call` is the task's function and its arguments, and `{}` its keyword arguments. The lock must not be
                 # held here: if the future is done immediately, joblib's callback may run inside `_submit`.
-                group = self._submit(future, *call, {}, batch=self._call)
+                group = self._submit(future, *call, {}, jobs=jobs)
             except RuntimeError as error:
                 # The executor is shut down. If this were raised inside a callback, joblib would not see it, and hang.
                 future.set_exception(error)
                 return
-            if group.contents.has_writable_memmap:
-                text = "a job gets a copy of a numpy.memmap, and cannot write to its file; return the values"
-                self._dispatcher.advisor.warn(Overwritten, text)
             with self._lock:
                 # If the future is no longer in `_running`, the batch has either ended already, or was aborted.
                 if future in self._running:
@@ -269,7 +270,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
                 elif not future.done():  # `abort_everything` has run in the meantime.
                     self._dispatcher.cancel([group], kills=True)
 
-    def _next_batch(self) -> tuple[Future[Any], object] | None:
+    def _next_batch(self) -> tuple[Future[Any], object, Jobs] | None:
         """Move the first waiting batch to ``_running``, and return it with its future; None if no batch may start."""
         with self._lock:
             # joblib submits twice as many batches as `n_jobs`, so the others must wait here. But if `n_jobs` covers all
@@ -277,31 +278,37 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             is_at_limit = len(self._running) >= self._n_jobs and self._n_jobs < self._dispatcher.workers
             if not self._waiting or is_at_limit:
                 return None
-            future, function = self._waiting.popleft()
+            future, function, jobs = self._waiting.popleft()
             self._running[future] = None
-            return future, function
+            return future, function, jobs
+
+
+def _parts_of(batch: Any) -> list[Any]:
+    """Return the batches of joblib that a batch consists of."""
+    if isinstance(batch, _MergedBatch):
+        return [part for inner in batch.batches for part in _parts_of(inner)]
+    return [batch]
 
 
 def _copy_generators(batch: Any) -> None:
     """Replace the global random generators among the jobs' arguments with copies, like ``ClusterExecutor.submit``."""
     copies = GeneratorCopies()
-    for part in batch.batches if isinstance(batch, _MergedBatch) else [batch]:
+    for part in _parts_of(batch):
         if hasattr(part, "items"):
             part.items = [copies.in_call(*job) for job in part.items]
 
 
-def _for_kept_function(batch: Any) -> tuple[object, tuple[object, ...]]:
-    """Return a function and arguments that run a batch, for an executor with ``keep_globals``.
+def _for_kept_function(parts: list[Any]) -> tuple[object, tuple[object, ...]]:
+    """Return a function and arguments that run batches, for an executor with ``keep_globals``.
 
     With that option, workers keep the function of a task and its globals for later tasks. A job is a tuple
     ``(function, args, kwargs)``. If all jobs have the same function, it is taken out of the jobs, and becomes a part of
     the task's function. Only then can the workers keep it.
     """
-    parts = batch.batches if isinstance(batch, _MergedBatch) else [batch]
     batches = [copy.copy(part) for part in parts]  # Their `items` are replaced below, and joblib's must stay intact.
     functions = [job[0] for part in batches for job in getattr(part, "items", ())]
     if not functions or not all(_is_same(function, functions[0]) for function in functions):
-        return operator.call, (batch,)
+        return run_batches, (parts,)
     for part in batches:
         part.items = [job[1:] for job in part.items]
     return partial(_run_with, functions[0]), (batches,)
@@ -324,7 +331,7 @@ def _run_with(function: object, batches: list[Any]) -> list[object]:
     """In a worker: put the function back into the jobs, and run them."""
     for batch in batches:
         batch.items = [(function, *job) for job in batch.items]
-    return _MergedBatch(batches)()
+    return run_batches(batches)
 
 
 class _MergedBatch:
@@ -335,6 +342,3 @@ class _MergedBatch:
 
     def __len__(self) -> int:
         return sum(map(len, self.batches))
-
-    def __call__(self) -> list[object]:
-        return [result for batch in self.batches for result in batch()]

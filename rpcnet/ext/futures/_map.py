@@ -8,7 +8,7 @@ These attributes come from ``Group``:
 
 * ``function`` has the pickles of the function, and ``contents`` lists the globals, classes and modules that they use.
 * ``failures`` counts the failed tasks, for a warning if the application never reads their results.
-* ``settings`` are the variables of modules that the application has changed. Workers warn if they miss such a change.
+* ``surroundings`` has the variables of modules that the application has changed, and that the tasks use.
 * ``_chunksize`` is the argument ``chunksize``, and never changes.
 
 The rules of this file:
@@ -45,6 +45,7 @@ from ._pickles import check_size
 from ._script.functions import FunctionPickler, ItemPickler
 from ._script.generators import GeneratorCopies, has_global_generator
 from ._script.picklers import Contents
+from ._script.streams import CallSeeds, Key, Seed, TaskSeeds, next_seeds
 from ._script.type_hints import despite_annotations
 from ._warnings.remedies import explain_pickling
 
@@ -98,7 +99,12 @@ class Map(Group):
         that an item shares with the previous item are pickled first.
         """
         self._checked_imports = -1
-        """The length of ``contents.imported`` when those modules were last checked for warnings; -1 before that."""
+        """The length of ``contents.imported`` when ``surroundings`` was last collected; -1 before that."""
+        self._call_seeds = CallSeeds(dispatcher.script.generators)
+        self._seeds: dict[Key, Seed] = self._call_seeds.of(contents.generators)
+        """The seeds of the random generators that the items have in common."""
+        self._seeded = len(contents.generators)
+        """How many of ``contents.generators`` are in ``_seeds``. The classes of later items may add generators."""
         self._dispatcher = dispatcher
         self._items: Iterator[tuple[Any, ...]] | None = items
         """None once no further items will be taken."""
@@ -210,6 +216,9 @@ class Map(Group):
             pickled, supplement = despite_annotations(self._pickler.item, ordered)
             self.function = self._pickler.function.result
             check_size(pickled.size + self.function.size)
+            if len(self.contents.imported) != self._checked_imports:  # The item refers to further modules.
+                self.surroundings = self._dispatcher.surroundings(self.contents)
+                self._checked_imports = len(self.contents.imported)
         except Exception as error:  # noqa: BLE001 - pickling runs code of the application
             error.add_note("the arguments of the task cannot be pickled")
             if not self.failures.first:  # The iterator ends at the first error, so later errors need no explanation.
@@ -218,11 +227,16 @@ class Map(Group):
             self._outcomes[self._taken] = _returning(error)
             return
         self._repeats = Repeats(args) if pickled.has_long_stream else None
-        # If the item refers to further modules, check whether the script has changed them, which workers would miss.
-        if len(self.contents.imported) != self._checked_imports:
-            self._checked_imports = len(self.contents.imported)
-            self.settings = self._dispatcher.advisor.check_modules(self.contents)
-        tasks.append(Task(self._taken, pickled, supplement))
+        has_generators = self._seeds or self.contents.generators or self._pickler.generators
+        tasks.append(Task(self._taken, pickled, supplement, self._seeds_of_item() if has_generators else None))
+
+    def _seeds_of_item(self) -> TaskSeeds:
+        """Return the seeds for the item that has just been pickled."""
+        if len(self.contents.generators) != self._seeded:
+            self._seeded = len(self.contents.generators)
+            self._seeds = self._call_seeds.of(self.contents.generators)
+        own_generators = self._pickler.generators
+        return TaskSeeds(self._taken, self._seeds | next_seeds(own_generators) if own_generators else self._seeds)
 
     def _add(self, tasks: list[Task]) -> None:
         """Give tasks to the dispatcher, which raises ``RuntimeError`` if the executor is shut down.

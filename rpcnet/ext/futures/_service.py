@@ -8,7 +8,7 @@ A chunk goes through these steps. An exception skips to step 5, and becomes the 
 
 1. ``_RunningChunk.open`` unpacks the tasks and their :class:`Limits`.
 2. ``Tasks._initialize`` runs the initializer, unless it has already succeeded in this process.
-3. ``Tasks._function`` finds the *source* of the function, from which each task loads the function.
+3. ``Tasks._function`` prepares the script's settings, and finds the *source* from which each task loads the function.
 4. ``_RunningChunk.run`` loads and runs each task, and pickles its result. The result also goes to the *journal*, a file
    that survives a crash of this process, before the next task starts.
 5. ``_RunningChunk.reply`` packs the outcomes and a :class:`Reply`.
@@ -50,19 +50,22 @@ from rpcnet._util.hidden import Hidden
 
 from ._errors import LOCAL_MANAGERS, OF_A_HOST, Failure, failure_of, is_from_manager_proxy
 from ._journal import Journal
+from ._modules.adopting import Adopter
 from ._nested import keep_joblib_in_threads, leave_shared_memory_to_script
 from ._pickles import Pickle, pack, unpack
 from ._project.accesses import FileReport
 from ._project.announcer import begin_task
 from ._project.watch import watch_files
-from ._script import scopes
+from ._script import scopes, streams
 from ._script.cache_checks import CacheUse
 from ._script.hooks import with_complete_classes
 from ._script.initializers import Initializer
 from ._script.loading import Copies, KeptFunction, KeptFunctions
 from ._script.picklers import ResultPickler
+from ._script.state import Header
+from ._script.stored import StoredObjects
 from ._warnings.remedies import MOVE, explain_empty_bodies
-from ._warnings.watches import WATCHED_TASKS, Refilled, Report, Setting, Watch
+from ._warnings.watches import WATCHED_TASKS, Default, Refilled, Report, Watch
 
 
 @attrs.frozen
@@ -83,8 +86,8 @@ class Limits(NamedTuple):
     """Once the results have this total size, the worker starts no further task of the chunk."""
     digest: bytes | None = None
     """With ``keep_globals``: the key under which the worker keeps the function. The call may then lack the function."""
-    settings: Sequence[Setting] = ()
-    """The variables of modules that the script has changed. The worker reports those that still have their default."""
+    surroundings: Header | None = None
+    """What the tasks must see of the script. The pickles of its settings precede those of the tasks."""
     may_repeat: bool = False
     """Whether a task that fails may get a second run on another host."""
     supplements: Sequence[tuple[int, ...] | None] = ()
@@ -93,6 +96,8 @@ class Limits(NamedTuple):
     A function may come with extra pickles, for classes that only the arguments of some tasks need. The supplement of a
     task lists the positions of the extra pickles that this task must load.
     """
+    seeds: Sequence[streams.TaskSeeds | None] = ()
+    """For each task: the seeds of its random generators, or None."""
 
 
 class Stage(enum.Enum):
@@ -127,7 +132,7 @@ class Reply(NamedTuple):
     copied_bytes: int = 0
     """How many bytes of the function's buffers have to be copied for each task, if a chunk has several tasks."""
     reports: Sequence[Report] = ()
-    """Evidence for the script's warnings, such as that a task has drawn from its copy of a global random generator."""
+    """Evidence for the script's warnings, such as that a task has written to its copy of a shared array."""
     files: FileReport | None = None
     """On another host: the files that the tasks have used."""
 
@@ -143,6 +148,9 @@ class Tasks:
         self._grant = grant
         self._pickler = ResultPickler()
         self._kept = KeptFunctions()
+        self._adopter = Adopter()
+        self._stored: StoredObjects | None = None
+        """The objects that the initializer has stored, if they refer to the script's globals."""
         self._initialized_variables: dict[ContextVar[Any], object] | None = None
         """The context variables that the initializer has set; None until it has run."""
         # Prepare this worker process for the script's code. For example, the first call replaces `__main__`, so that
@@ -173,6 +181,7 @@ class Tasks:
             if self._files is not None:
                 self._files.begin()
             self._initialize(chunk)
+            chunk.stored = self._stored
             chunk.run(self._function(chunk, function))
         except BaseException as error:  # noqa: BLE001 - the script gets it
             if self._files is not None:
@@ -191,9 +200,10 @@ class Tasks:
         if self._initialized_variables is None:
             before = copy_context()
             chunk.stage = Stage.LOADING_INITIALIZER
-            initializer = with_complete_classes(Initializer, self._grant.initializer.reveal())
+            initializer = with_complete_classes(Initializer, self._grant.initializer.reveal(), self._adopter)
             chunk.stage = Stage.INITIALIZING
             initializer.run()
+            self._stored = StoredObjects() or None
             after = copy_context().items()
             # Keep the variables that the initializer has set or changed.
             unset = object()
@@ -210,6 +220,10 @@ class Tasks:
         ``parts`` has the pickles of the function. It is empty if the script expects that this worker has kept them.
         """
         chunk.stage = Stage.LOADING_FUNCTION
+        changes = chunk.limits.surroundings and chunk.limits.surroundings.changes
+        if changes or self._adopter.has_changes:
+            self._adopter.prepare(changes or None, chunk.settings, self._kept.deactivate)
+            chunk.after_load = self._adopter.finish
         digest = chunk.limits.digest
         if digest is not None and (kept := self._kept.activate(digest)) is not None:
             return kept
@@ -233,6 +247,13 @@ class _RunningChunk:
         """A placeholder until :meth:`open` has read the header, which may fail."""
         self.decimals: decimal.Context | None = None
         """The ``decimal`` context that the initializer has set. Each task needs a copy, because it changes in place."""
+        self.settings: list[Pickle] = []
+        """The values of the variables that the script has set in its modules."""
+        self.after_load: Callable[[], None] | None = None
+        """A function to call when the first task has been loaded."""
+        self.stored: StoredObjects | None = None
+        self._replaced_globals: Sequence[str] = ()
+        self._unsent: Sequence[Default] = ()
         self._pickler = pickler
         self._tasks: list[Pickle] = []
         self._journal = journal
@@ -247,6 +268,12 @@ class _RunningChunk:
 
     def open(self, parts: list[memoryview]) -> None:
         self._tasks, self.limits = unpack(parts)
+        if self.limits.surroundings is not None:
+            changes, self._replaced_globals = self.limits.surroundings
+            if changes is not None:
+                self.settings = self._tasks[: len(changes.settings)]
+                self._tasks = self._tasks[len(changes.settings) :]
+                self._unsent = changes.unsent
         # The journal saves the results that precede a crash, and a single task has no such results.
         if len(self._tasks) > 1:
             self._journal.begin()
@@ -257,9 +284,9 @@ class _RunningChunk:
         self._copied_bytes = function.copied_bytes
         until = self._begun + self.limits.seconds
         room = self.limits.result_bytes
-        # A task beyond the end of the list of supplements gets None.
-        for task, supplement in zip_longest(self._tasks, self.limits.supplements):
-            result = copy_context().run(self._run_task, function, task, supplement)
+        # A task beyond the end of a list gets None.
+        for task, supplement, seeds in zip_longest(self._tasks, self.limits.supplements, self.limits.seeds):
+            result = copy_context().run(self._run_task, function, task, supplement, seeds)
             room -= result.size
             ends_chunk = task is self._tasks[-1] or room <= 0 or time.perf_counter() >= until
             # The journal must have this result before the next task starts. If writing it fails, the chunk ends here.
@@ -290,7 +317,13 @@ class _RunningChunk:
         own_function, args, keywords = args
         return partial(function if own_function is None else own_function, **keywords), args
 
-    def _run_task(self, source: Copies | KeptFunction, task: Pickle, supplement: tuple[int, ...] | None) -> Pickle:
+    def _run_task(
+        self,
+        source: Copies | KeptFunction,
+        task: Pickle,
+        supplement: tuple[int, ...] | None,
+        seeds: streams.TaskSeeds | None,
+    ) -> Pickle:
         """Load one task, run it, and return the pickle of its result."""
         if self.decimals is not None:
             decimal.setcontext(self.decimals.copy())
@@ -303,15 +336,20 @@ class _RunningChunk:
         loaded = time.perf_counter()
         if len(sys.modules) == modules:  # The time of an import must not count as the cost of copying.
             self._copy_seconds += loaded - begun
+        if self.after_load is not None:
+            self.after_load()
+            self.after_load = None
+        if seeds is not None:
+            streams.worker.begin(seeds)
 
         # Run it. `watch` collects evidence for warnings, and `caches` checks what the task adds to a `functools.cache`.
         self.stage = Stage.RUNNING
-        watch = Watch(self.limits.settings) if len(self._results) < WATCHED_TASKS else None
+        watch = Watch(self._unsent) if len(self._results) < WATCHED_TASKS else None
         caches = CacheUse(function, args) if scopes.current.caches else None
         begin_task()  # Resets the record of the files that the current task has written.
         self._journal.start_clock()
         try:
-            value = function(*args)
+            value = function(*args) if self.stored is None else self.stored.run(function, args, self._replaced_globals)
         finally:
             self._journal.stop_clock()
             self._run_seconds += time.perf_counter() - loaded
@@ -345,6 +383,7 @@ class _RunningChunk:
     def close(self) -> None:
         """Release the last task's copy of the script's globals."""
         scopes.current = scopes.Scope()
+        streams.worker.task = None
 
     def reply(self, files: FileReport | None) -> list[memoryview]:
         seconds = max(time.perf_counter() - self._begun, 0)

@@ -68,7 +68,7 @@ def sample(seed):
 print(run(sample, range(4)))
 """)
 
-add("global_generator", remedy=SEEDS, kept_remedy=SEEDS)("""
+add("global_generator")("""
 import numpy as np
 rng = np.random.default_rng(42)
 def walk(steps):
@@ -76,13 +76,20 @@ def walk(steps):
 print(len(set(run(walk, range(12)))) > 2)
 """)
 
-add("generator_in_an_object", remedy=SEEDS, kept_remedy=SEEDS)("""
+add("generator_in_an_object")("""
 import random
 class Dice:
     source = random.Random(1)
 def roll(count):
     return [Dice.source.random() for _ in range(count + 1)][0]
 print(len(set(run(roll, range(12)))) > 2)
+""")
+
+add("one_generator_as_the_argument_of_all_tasks", remedy=SEEDS, kept_remedy=SEEDS, is_right=True)("""
+import numpy as np
+def sample(rng):
+    return rng.random()
+print(run(sample, [np.random.default_rng(1)] * 12)[0])
 """)
 
 add("global_generators_seeded_in_each_task")("""
@@ -701,7 +708,7 @@ if __name__ == "__main__":
     print(run(scale, range(3)))
 """)
 
-add("setting_in_a_module", remedy="changed settings.FACTOR, but", kept_remedy="set it in an initializer")("""
+add("setting_in_a_module")("""
 import settings, tools
 settings.FACTOR = 5
 print(run(tools.scale, range(3)))

@@ -281,7 +281,7 @@ def work(tally):
 
 
 @pytest.mark.slow
-def test_the_functions_that_the_initializer_stores_keep_its_copy_of_the_globals(script, caplog):
+def test_an_assignment_that_a_function_of_the_initializer_misses_is_an_error(script, caplog):
     script.run("""
 scale, offset, TABLE, HELD, notes = 1, 0, {"a": 1}, {}, []
 class Model:
@@ -303,7 +303,55 @@ def assign():
 """)
     with ClusterExecutor(1, initializer=script.load) as pool:
         assert (pool.submit(script.harmless).result(), caplog.messages) == (((1, 1, 1), 1, 1, 5), [])
-        assert pool.submit(script.assign).result() == 1
+        with pytest.raises(RuntimeError, match="the global 'scale', but 'steps' from the initializer"):
+            pool.submit(script.assign).result()
+
+
+STORED = """
+import functools, types
+OPTIONS, PINNED, rows = {"model": {"factor": 1}, "offset": 0}, {"factor": 1}, [1]
+class Node: ...
+NODES = [Node()]
+class Model:
+    __slots__ = ("options",)
+    def read(self):
+        return self.options["factor"], OPTIONS["offset"]
+def load():
+    global model, alias, steps, scaled, index, order, ranks
+    model, alias, index = Model(), OPTIONS, types.SimpleNamespace(rows=rows)
+    model.options = OPTIONS["model"]
+    steps = [(lambda options: lambda: options["offset"])(OPTIONS)]
+    scaled = functools.partial(lambda options: options["factor"], PINNED)
+    order, ranks = list(NODES), {NODES[0]: 7}
+def trial(number):
+    if number:
+        OPTIONS["model"]["factor"] = OPTIONS["offset"] = number
+    return *model.read(), alias["offset"], steps[0]()
+def with_class():
+    OPTIONS["offset"] = 9
+    return Model.read(model)
+def unchanged():
+    return model.read(), ranks[order[0]], scaled()
+def pinned(factor):
+    PINNED["factor"] = factor
+    return scaled(), ranks[order[0]], len(NODES)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keep_globals", [False, True])
+def test_the_objects_of_the_initializer_see_what_a_task_changes_in_its_globals(script, keep_globals):
+    script.run(STORED)
+    with ClusterExecutor(1, initializer=script.load, keep_globals=keep_globals) as pool:
+        last = (3,) * 4 if keep_globals else (1, 0, 0, 0)
+        assert list(pool.map(script.trial, [2, 3, 0])) == [(2,) * 4, (3,) * 4, last]
+        assert pool.submit(script.with_class).result() == (1, 9)
+        assert pool.submit(script.unchanged).result() == ((1, 0), 7, 1)
+        assert pool.submit(script.pinned, 1).result() == (1, 7, 1)
+        with pytest.raises(RuntimeError, match="the global 'PINNED', but 'scaled' from the initializer"):
+            pool.submit(script.pinned, 2).result()
+        script.run("rows = [2]\ndef both(): return index.rows, rows")
+        assert pool.submit(script.both).result() == ([1], [2])
 
 
 @pytest.mark.slow
@@ -547,12 +595,12 @@ def test_a_huge_memmap_is_not_copied_and_survives_its_name(pool, release, huge, 
     assert not caplog.text
 
 
-def test_a_change_to_a_huge_memmap_is_reported(pool, release, huge, caplog):
+def test_a_change_to_a_huge_memmap_fails_its_tasks(pool, release, huge):
     future = pool.submit(np.max, np.asarray(huge)[-1])
     os.utime(huge.filename, (0, 0))
     release()
-    assert future.result() == 3
-    assert "huge has changed while tasks were using its memmap" in caplog.text
+    with pytest.raises(OSError, match="huge has changed while a task was using its memmap"):
+        future.result()
 
 
 # --- warnings

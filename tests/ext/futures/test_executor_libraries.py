@@ -122,11 +122,35 @@ def test_a_call_starts_if_joblib_has_changed_its_private_queue(pool, parallel):
     assert repr(parallel) == before
 
 
-def test_options_that_only_joblibs_own_processes_have_are_not_ignored(backend, tmp_path, caplog):
+def test_options_that_only_joblibs_own_processes_have_are_not_ignored(backend):
     with pytest.raises(ValueError, match="pass the initializer to ClusterExecutor"):
         Parallel(initializer=int)([delayed(int)()])
-    assert Parallel()([delayed(len)(np.memmap(tmp_path / "out", float, "w+", shape=4))]) == [4]
-    assert "cannot write to its file" in caplog.text
+
+
+@pytest.mark.medium
+def test_jobs_write_to_the_file_of_a_memmap_but_other_tasks_do_not(pool, backend, tmp_path, caplog):
+    output = np.memmap(tmp_path / "out", int, "w+", offset=24, shape=(4, 3))
+    write = lambda view, index: view.__setitem__(index, index + 1)  # noqa: E731
+    views = output[0], output[1, ::-1], np.asarray(output)[2]
+    Parallel()(delayed(write)(view, index) for view in views for index in range(3))
+    Parallel()([delayed(lambda: output.flush())()])  # noqa: PLW0108 - the array is in the closure
+    assert not caplog.text
+    pool.submit(write, output[3], 0).result()
+    assert output.tolist() == [[1, 2, 3], [3, 2, 1], [1, 2, 3], [0, 0, 0]]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("obstacle", ["host", "deleted file"])
+def test_a_job_that_cannot_reach_the_file_of_a_memmap_can_only_read(pool, backend, tmp_path, monkeypatch, obstacle):
+    output = np.memmap(tmp_path / "out", int, "w+", shape=3)
+    output[:] = 2
+    if obstacle == "host":
+        monkeypatch.setattr(pool._dispatcher, "uses_files", False)
+    else:
+        (tmp_path / "out").unlink()
+    assert Parallel()([delayed(np.sum)(output)]) == [6]
+    with pytest.raises(ValueError, match="read-only"):
+        Parallel()([delayed(np.copyto)(output, 1)])
 
 
 @pytest.mark.slow

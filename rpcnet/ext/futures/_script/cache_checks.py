@@ -26,7 +26,7 @@ from typing import Any
 from rpcnet.ext.futures._pickles import digest_of
 from rpcnet.ext.futures._warnings.watches import SLOW_TASK
 
-from . import scopes
+from . import scopes, streams
 from .caches import Cache
 from .picklers import Pickler, has_identity
 from .references import kept_parts, reachable
@@ -120,6 +120,12 @@ class _StatePickler(Pickler):
             _, slots = reduced[2]  # The state of a function, as cloudpickle reduces it.
             slots["__globals__"].pop(name, None)
         return reduced
+
+    def _reduce_value(self, value: Any, kind: type) -> Any:
+        # Each task has other streams of random numbers, which is no change unless the task draws from them.
+        if streams.is_generator(kind) and streams.worker.is_untouched(value):
+            return int, ()
+        return super()._reduce_value(value, kind)
 
 
 def _state_of(function: object) -> bytes | None:

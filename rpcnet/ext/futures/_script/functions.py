@@ -366,6 +366,7 @@ class FunctionPickler(TaskPickler):
 
     def _forget_values(self) -> None:
         """Keep the memo, so that the next pickle continues this one."""
+        self._open_definitions.clear()
 
     def _shares(self, namespace: Namespace) -> bool:
         """Make the functions from any module use one dictionary of globals in all pickles of a task."""
@@ -424,6 +425,8 @@ class ItemPickler(TaskPickler):
         """Whether the executor has ``keep_globals``."""
         # The remaining attributes describe only the current item. The attributes of `function` with similar names
         # cover all items.
+        self.generators = {}
+        """The random generators in the item's own pickle that get streams."""
         self._supplemented: list[object] = []
         """The definitions that need a supplement."""
         self._independent: list[type] = []
@@ -441,6 +444,7 @@ class ItemPickler(TaskPickler):
         self._independent.clear()
         self._own.clear()
         self._globals.clear()
+        self.generators.clear()
         pickled = self.pickled(args)
 
         # Pickling has shown which definitions the item needs. Find a supplement that has them.
@@ -478,6 +482,7 @@ class ItemPickler(TaskPickler):
     def _whole(self, args: object) -> Item:
         """Pickle the function together with an item, as ``submit`` does."""
         pickler = TaskPickler(self.contents, in_files=self.in_files)
+        pickler.generators = self.generators
         # A worker reads a list as [function, args, kwargs], and then ignores the function of the `map`.
         return Item(pickler.captured([self.function.original, args, {}]))
 
@@ -532,7 +537,7 @@ class ItemPickler(TaskPickler):
         known = self.function.globals.get(id(namespace), {})
         if self._is_kept:
             return {name: value for name, value in variables.items() if name not in known}
-        self._globals += [id(value) for value in variables.values() if _is_mutable(value)]
+        self._globals += [id(value) for value in variables.values() if is_mutable(value)]
         return variables
 
     def dump(self, value: object) -> None:
@@ -591,15 +596,16 @@ class _IndependentPickler(TaskPickler):
 
     def _choose_globals(self, namespace: Namespace, variables: Namespace) -> Namespace:
         """Give up at a mutable global. For the others, prefer the values that the function's pickle has."""
-        if any(map(_is_mutable, variables.values())):
+        if any(map(is_mutable, variables.values())):
             raise _NotIndependent
         known = self._function.globals.get(id(namespace), {})
         return {name: known.get(name, value) for name, value in variables.items()}
 
 
-def _is_mutable(value: object) -> bool:
+def is_mutable(value: object) -> bool:
+    """Return whether a task may be able to change a value in place."""
     if isinstance(value, (tuple, frozenset)):
-        return any(map(_is_mutable, value))
+        return any(map(is_mutable, value))
     return not isinstance(value, _WITHOUT_STATE)
 
 
@@ -612,7 +618,7 @@ def _owners(function: Any) -> Iterator[object]:
         yield from function.__closure__ or ()
     else:
         owner = function.__self__ if type(function) in (MethodType, BuiltinMethodType) else function
-        if _is_mutable(owner):
+        if is_mutable(owner):
             yield owner
 
 
@@ -653,22 +659,24 @@ class RememberedFunctions:
 
     def pickled(
         self, function: object, args: object, contents: Contents, *, in_files: bool
-    ) -> tuple[FunctionPickler, Pickle]:
+    ) -> tuple[FunctionPickler, Pickle, dict[int, object]]:
         """For ``submit``: return a remembered or new pickler of a function, and the pickle of the arguments.
 
-        Only a new pickler uses ``contents``.
+        The third value has the arguments' generators that get streams. Only a new pickler uses ``contents``.
         """
         # The key covers the data that the function is bound to, such as a partial's arguments, but not its globals.
-        key = digest_of(DataPickler(in_files=in_files).pickled(function), _addresses(_owners(function)))
+        data = DataPickler(Contents(shares_memmaps=contents.shares_memmaps), in_files=in_files).pickled(function)
+        key = digest_of(data, b"%d%b" % (contents.shares_memmaps, _addresses(_owners(function))))
         with self._lock:
             pickler = self._picklers.get(key)
         if pickler is None or pickler.is_outdated():
             pickler = self.pickler(function, contents, in_files=in_files)
-        pickled = ItemPickler(pickler).item(args).pickled  # With `keep_globals`, an item never has a supplement.
+        item_pickler = ItemPickler(pickler)
+        pickled = item_pickler.item(args).pickled  # With `keep_globals`, an item never has a supplement.
         with self._lock:
             if pickler.result.size >= SHARED_BYTES:  # A small function is simply pickled again for each task.
                 self._picklers.put(key, pickler, pickler.result.size)
-        return pickler, pickled
+        return pickler, pickled, item_pickler.generators
 
     def clear(self) -> None:
         """Make the next ``submit`` pickle its function again."""

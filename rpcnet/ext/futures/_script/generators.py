@@ -4,7 +4,8 @@
 refer to such a *global generator* in two ways:
 
 * Indirectly, as after ``from random import gauss``. If pickle copied the generator, every task would draw the same
-  numbers. So the reference loads as the worker's own global generator (:func:`reduce_by_name`).
+  numbers. So the reference loads as the worker's own global generator (:func:`reduce_by_name`), which
+  ``streams.py`` seeds for each task.
 * As an argument, as scikit-learn passes it after ``numpy.random.seed``. Then the program wants the generator's state.
   So the argument is replaced with a copy before the task is pickled (:class:`GeneratorCopies`), as in any other pool.
 """
@@ -24,7 +25,8 @@ Call: TypeAlias = tuple[Any, Any, Any]
 """A function, its arguments and its keywords."""
 
 
-def _global_generator(module: str) -> Any:
+def global_generator(module: str) -> Any:
+    """Return the global generator of ``random`` or ``numpy.random``."""
     return importlib.import_module(module).uniform.__self__
 
 
@@ -40,7 +42,7 @@ def _module_of(value: object) -> str | None:
 def reduce_by_name(value: object) -> Any:
     """Return how to pickle a global generator by name, in the form of ``__reduce__``; else ``NotImplemented``."""
     module = _module_of(value)
-    return NotImplemented if module is None else (_global_generator, (module,))
+    return NotImplemented if module is None else (global_generator, (module,))
 
 
 def has_global_generator(values: Iterable[object]) -> bool:

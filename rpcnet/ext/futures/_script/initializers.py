@@ -18,52 +18,68 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
+from rpcnet._util.hidden import Hidden
+from rpcnet.ext.futures._modules.adopting import Adopter
 from rpcnet.ext.futures._pickles import digest_of, pack, unpack
+from rpcnet.ext.futures._warnings.remedies import explain_pickling
 
-from . import scopes
+from . import scopes, streams
 from .caches import CachedFunction
 from .picklers import Contents, ResultPickler, TaskPickler
+from .state import ScriptState
 from .type_hints import despite_annotations
 
 _USUAL_DECIMALS = decimal.Context(28, decimal.ROUND_HALF_EVEN, -999_999, 999_999)
 """Python's default context. Only the settings that differ from it are sent."""
 
 
-def pickled_initializer(initializer: object, args: Iterable[object], contents: Contents) -> list[bytes]:
-    """In the script: return the parts of the message from which a worker creates its :class:`Initializer`.
+def pickled_initializer(initializer: object, args: Iterable[object]) -> tuple[Hidden[list[bytes]], ScriptState]:
+    """In the script: return the message from which a worker creates its :class:`Initializer`, and the script's state.
 
-    The pickler records in ``contents`` which of the script's classes and globals it has included.
+    ``Hidden`` keeps the message out of ``repr``, because it may contain secrets.
     """
     if initializer is not None and not callable(initializer):
         raise TypeError("initializer must be a callable")
     call = (initializer, () if initializer is None else tuple(args))
     decimals = {name: getattr(decimal.getcontext(), name) for name in ("prec", "rounding", "Emin", "Emax")}
     changed = {name: value for name, value in decimals.items() if value != getattr(_USUAL_DECIMALS, name)}
-    # `despite_annotations` calls the pickler. If that fails, it tries again with unpicklable annotations as text.
-    # Without `in_files`, even long parts travel inside the message.
-    pickled = despite_annotations(TaskPickler(contents).pickled, call).for_sending(in_files=False)
-    return list(map(bytes, pack([pickled], (changed, sys.getrecursionlimit()))))
+    contents = Contents()
+    try:
+        # `despite_annotations` calls the pickler. If that fails, it tries again with unpicklable annotations as text.
+        # Without `in_files`, even long parts travel inside the message.
+        pickled = despite_annotations(TaskPickler(contents).pickled, call).for_sending(in_files=False)
+    except Exception as error:
+        explain_pickling(error, contents)
+        raise
+    script = ScriptState(contents)
+    header, settings, _ = script.surroundings(contents, in_files=False)
+    parts = pack([pickled, *settings], (changed, sys.getrecursionlimit(), header and header.changes))
+    return Hidden(list(map(bytes, parts))), script
 
 
 class Initializer:
     """The initializer in a worker. The constructor unpickles it, and applies the script's settings."""
 
-    def __init__(self, parts: Iterable[bytes]) -> None:
-        [pickled], (decimals, recursion_limit) = unpack([memoryview(part) for part in parts])
+    def __init__(self, parts: Iterable[bytes], adopter: Adopter) -> None:
+        [pickled, *settings], (decimals, recursion_limit, changes) = unpack([memoryview(part) for part in parts])
         sys.setrecursionlimit(max(recursion_limit, sys.getrecursionlimit()))
         for name, value in decimals.items():
             setattr(decimal.getcontext(), name, value)
+        adopter.prepare(changes, settings, lambda: None)
         # Unpickling puts the script's globals, classes and functions into the current *scope*. Keep this scope.
         scopes.current = scopes.initial = scopes.Scope()
         self._function: Callable[..., object] | None
         self._function, self._args = pickled.load(copies=True)  # Arrays get their own memory, not that of `parts`.
+        adopter.finish()
 
     def run(self) -> None:
         """Call the initializer, and record the variables that it has changed."""
         if self._function is None:
             return
         before = {(owner, name): _Snapshot(owner, value) for owner, name, value in _variables()}
+        states = streams.worker.states()
         self._function(*self._args)
+        streams.worker.respect_initializer(states)
         changed: dict[str, dict[str, Any]] = {scopes.MAIN: {}}  # `scopes.py` expects this key, even without changes.
         for owner, name, value in _variables():
             earlier = before.get((owner, name))

@@ -100,8 +100,9 @@ class KeptFunction:
     def __init__(self, copies: Copies) -> None:
         self._function = copies.load(copies.further_positions, is_last=True)
         self.scope = scopes.current
-        # The arguments of a task add entries to these three dictionaries. Save them as the function alone has them.
+        # The arguments of a task add entries to these four containers. Save them as the function alone has them.
         self._watched = dict(self.scope.watched)
+        self._generators = list(self.scope.generators)
         self._classes = dict(self.scope.classes)
         self._caches = dict(self.scope.caches)
 
@@ -112,6 +113,7 @@ class KeptFunction:
         """
         scope = scopes.current = self.scope
         scope.watched = self._watched.copy()
+        scope.generators = self._generators.copy()
         scope.classes = self._classes.copy()
         scope.caches = self._caches.copy()
         return self._function
@@ -139,6 +141,12 @@ class KeptFunctions:
                 function.scope.resume()
             self._active = function
         return function
+
+    def deactivate(self) -> None:
+        """Save the attributes of the active function's classes, because something else is about to be loaded."""
+        if self._active is not None:
+            self._active.scope.suspend()
+            self._active = None
 
     def add(self, digest: bytes, copies: Copies) -> KeptFunction:
         """Load a function that ``activate`` has not found."""

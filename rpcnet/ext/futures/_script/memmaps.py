@@ -15,7 +15,8 @@ above the size limit of a pickle (``MAX_BYTES``). The first of these cases that 
    so a copy would not protect it from changes to the file either.
 4. Any other array is left to numpy.
 
-Writable arrays are always copied. :func:`is_shared_for_writing` finds those for which that deserves a warning.
+Writable arrays are copied, as in the standard pools. :func:`is_shared_for_writing` finds those for which that deserves
+a warning. But joblib promises that its jobs can write to a memmap, so they get :func:`reduce_writable` instead.
 """
 
 from __future__ import annotations
@@ -62,6 +63,52 @@ def is_shared_for_writing(array: Any, owner: Any) -> bool:
     if hasattr(array, "mode"):  # It is a `numpy.memmap`.
         return array.mode in ("r+", "w+")
     return _origin(array, owner).path.startswith("/dev/shm/")  # noqa: S108 - where SharedMemory is
+
+
+def writable_memmap_of(array: Any) -> Any:
+    """Return the ``numpy.memmap`` that has opened the file behind an array; None unless writes would reach a file."""
+    numpy = sys.modules["numpy"]
+    if not array.flags.writeable or not array.size:
+        return None
+    while isinstance(array.base, numpy.ndarray):
+        array = array.base
+    is_memmap = isinstance(array, numpy.memmap) and type(array.base) is mmap.mmap
+    return array if is_memmap and array.mode in ("r+", "w+") else None
+
+
+def reduce_writable(array: Any, memmap: Any, *, is_same_machine: bool) -> Reduced:
+    """Return how to pickle a view of a writable memmap, so that no write of a task is lost.
+
+    A worker on this machine maps the same file. If that is impossible, it gets a read-only copy, so a write raises.
+    """
+    if is_same_machine:
+        origin = _origin(memmap, memmap.base)
+        path = origin.path or os.fspath(memmap.filename or "")
+        with suppress(OSError):  # The file may have been deleted.
+            inode = os.stat(path).st_ino  # noqa: PTH116 - `Path("")` would be the working directory
+            if not origin.path or inode == origin.inode:
+                offset = memmap.offset + array.ctypes.data - memmap.ctypes.data
+                return _mapped, (path, inode, type(array), array.shape, array.dtype, offset, array.strides)
+    return _read_only, (sys.modules["numpy"].array(array),)
+
+
+def _mapped(path: str, inode: int, cls: type, *layout: Any) -> Any:
+    """Map the file of a memmap for writing, and return the array with a shape, dtype, offset and strides in it."""
+    numpy = sys.modules["numpy"]
+    with Path(path).open("r+b") as file:
+        if os.fstat(file.fileno()).st_ino != inode:
+            raise FileNotFoundError(f"the file of a memmap was replaced while its job waited: {path}")
+        mapping = mmap.mmap(file.fileno(), 0)
+    shape, dtype, offset, strides = layout
+    array = numpy.ndarray.__new__(cls, shape, dtype, mapping, offset, strides)
+    if isinstance(array, numpy.memmap):  # `flush` needs these attributes.
+        vars(array).update(_mmap=mapping, filename=path, offset=offset, mode="r+")
+    return array
+
+
+def _read_only(array: Any) -> Any:
+    array.flags.writeable = False
+    return array
 
 
 def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRange], object]) -> Reduced:

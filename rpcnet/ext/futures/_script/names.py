@@ -2,7 +2,7 @@
 
 A function that workers cannot import is pickled with its code, and with only those globals that its bytecode names.
 cloudpickle finds most of them. This file adds the globals that class bodies inside the function read, and resolves lazy
-imports. The executor's warnings use it too.
+imports. The search for settings and the executor's warnings use it too.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ LAZY_IMPORT: type | None = getattr(types, "LazyImportType", None)
 """The type of the placeholder that ``lazy import`` binds to a name; None before Python 3.15."""
 _LOADS_IN_CLASSES = ("LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
 """The opcodes with which a class body reads a name that may be a global."""
+_IMPORT_NAME = dis.opmap["IMPORT_NAME"]
 _IMPLICIT = ("__name__", "__annotations__")
 """The compiler makes class bodies read these names. They count as assigned, so that they are not taken for globals."""
 
@@ -29,6 +30,21 @@ def names_in(code: CodeType) -> Iterator[str]:
     """Yield the names of all globals and attributes."""
     for inner_code in _with_nested(code):
         yield from inner_code.co_names
+
+
+@lru_cache(maxsize=1024)
+def imports_in(code: CodeType) -> tuple[str, ...]:
+    """Return the modules that the import statements in some code name. A relative name begins with its dots."""
+    modules = []
+    for inner_code in _with_nested(code):
+        if _IMPORT_NAME not in inner_code.co_code[::2]:
+            continue
+        instructions = [step for step in dis.get_instructions(inner_code) if step.opname != "EXTENDED_ARG"]
+        for index, instruction in enumerate(instructions):
+            if instruction.opcode == _IMPORT_NAME:
+                level = instructions[index - 2].argval  # The instruction in between loads the imported names.
+                modules.append("." * level + instruction.argval if type(level) is int else instruction.argval)
+    return tuple(modules)
 
 
 @lru_cache(maxsize=1024)

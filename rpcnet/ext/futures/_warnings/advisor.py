@@ -8,7 +8,7 @@ For example, a function uses a large global table. If copying that table for eac
 tasks, a warning names the global. It suggests ``keep_globals=True``, with which each worker loads a function only once.
 
 In this file, a ``Contents`` lists the globals, code and modules that the pickles of some tasks have taken from the
-script. A ``FileRange`` is a part of the file of a large memmap, which tasks read without a copy.
+script.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ from rpcnet.ext.futures._files import FileRange
 from rpcnet.ext.futures._pickles import Pickle
 from rpcnet.ext.futures._script.names import names_in
 from rpcnet.ext.futures._script.picklers import Contents
+from rpcnet.ext.futures._script.streams import name_of
 
 from .modules import Modules
-from .watches import WATCHED_TASKS, Advanced, Overwritten, Refilled, Report, Setting, name_of
+from .watches import WATCHED_TASKS, Advanced, Default, Overwritten, Refilled, Report
 
 log = logging.getLogger("rpcnet.client")
 COPY_SECONDS = 3.0
@@ -70,28 +71,11 @@ class Advisor:
             self._warned.add(subject)
             log.warning(text, *args)
 
-    def check_modules(self, contents: Contents) -> list[Setting]:
-        """Warn of modules that the script has reloaded. Return the variables of modules that the script has changed.
-
-        Workers import modules from their files, so they may miss such changes. They compare the returned variables with
-        their own values, and report each difference as a ``Setting``; see :meth:`note_reports`.
-        """
-        reloaded, settings = self._modules.differences(contents)
-        for name in reloaded:
+    def check_modules(self, modules: Iterable[str]) -> None:
+        """Warn if the script has reloaded one of the modules that some tasks use."""
+        for name in filter(self._modules.is_reloaded, modules):
             text = "the module %s has changed since the executor started, so tasks may run its old code; %s"
             self.warn(("module", name), text, name, "create a new executor")
-        # A warning about a variable has the subject `(module, name)`; see `note_reports`. Workers need not check such a
-        # variable again, nor the variables of a module that has just got its own warning.
-        unwarned = [setting for setting in settings if (setting.module, setting.name) not in self._warned]
-        return [setting for setting in unwarned if setting.module not in reloaded]
-
-    def check_files(self, pickles: Iterable[Pickle]) -> None:
-        """Warn if the file of a large memmap has changed before its tasks ended."""
-        for part in (part for pickled in pickles for part in pickled.buffers):
-            if isinstance(part, FileRange) and part.file.has_changed():
-                text = "%s has changed while tasks were using its memmap, so they may have read the new data; %s"
-                # The class is the subject, so there is one warning for all files.
-                self.warn(FileRange, text, part.file.path, "wait for them first, or write to a new file")
 
     def is_memory_due(self, added_bytes: int) -> bool:
         """Count the bytes of new tasks, and return whether enough were added to run ``check_memory`` again."""
@@ -166,8 +150,8 @@ class Advisor:
                 case Overwritten(shape):
                     text = "a task has written to its copy of a memmap or a shared array of shape %s, which is lost; %s"
                     self.warn(Overwritten, text, shape, "return the values, or open it by its name in the task")
-                # A variable from `check_modules` has another value in the worker.
-                case Setting(module, name):
+                # A variable that could not be sent has another value in the worker.
+                case Default(module, name):
                     text = "the script has changed %s.%s, but tasks see the value from the module's file; %s"
                     self.warn((module, name), text, module, name, "set it in an initializer, or pass it as an argument")
 

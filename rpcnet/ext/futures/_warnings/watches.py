@@ -1,10 +1,11 @@
 """Watches tasks for changes that get lost, because a task has only copies of the values of the user's script.
 
-For example, all tasks that draw from a global ``rng`` get equal copies of it, and so draw the same numbers. To notice
-that, the script gives each random generator and each array in shared memory a *serial* number when it pickles it. The
-worker compares these values before and after a task. Its ``Report`` of a change travels back with the result. The
-worker also reports a global that a task has loaded lazily, because the next task has to load it again, and a module's
-variable that the script has changed but that still has its default in the worker (:class:`Setting`).
+For example, all tasks of ``map(partial(f, rng), items)`` get equal copies of ``rng``, as in any pool, and so draw the
+same numbers. To notice that, the script gives each random generator among the arguments and each array in shared memory
+a *serial* number when it pickles it. The worker compares these values before and after a task. Its ``Report`` of a
+change travels back with the result. The worker also reports a global that a task has loaded lazily, because the next
+task has to load it again, and a module's variable that the script has changed but that still has its default in the
+worker (:class:`Default`).
 
 The rules of this file:
 
@@ -21,7 +22,6 @@ import itertools
 import pickle
 import random
 import sys
-import threading
 import time
 from collections.abc import Iterable
 from contextlib import suppress
@@ -43,8 +43,6 @@ _SEEDING = {"seed", "manual_seed", "setstate", "set_state", "bit_generator"}
 """The attributes through which a task can set the state of a generator."""
 _MAX_VALUES = 8
 """The most generators and arrays that are watched in one task."""
-_MAX_SERIALS = 1024
-"""The most generators whose serials the script remembers."""
 _SEARCHED_BYTES = 1 << 20
 """How many random bytes :meth:`Advanced.has_drawn` generates for its search."""
 _CHECKED_ARRAY_TASKS = 16
@@ -92,56 +90,19 @@ class Overwritten(NamedTuple):
     shape: tuple[int, ...]
 
 
-class Setting(NamedTuple):
-    """A variable of a module that the script has changed. ``default`` is the value that the module's file gives it.
+class Default(NamedTuple):
+    """A variable of a module that has another value in the script, but cannot be sent.
 
-    The script sends these to the worker. The worker returns one as a report if its task has seen the default.
+    The script tells the worker the value from the module's file. The worker returns that as a report if the variable
+    still has this value after a task.
     """
 
     module: str
     name: str
-    default: Any
+    value: Any
 
 
-Report: TypeAlias = Advanced | Refilled | Overwritten | Setting
-
-# --- in the script
-
-_serials: dict[int, tuple[int, object]] = {}
-"""By the ``id`` of each recent generator: its serial, and the generator itself. That reference keeps the id from being
-reused; numpy's generators do not support weak references."""
-_next_serial = itertools.count()
-_lock = threading.Lock()
-
-
-def is_generator(kind: type) -> bool:
-    """Return whether a class is a random generator of Python, numpy or PyTorch."""
-    is_named = kind.__name__ in ("Random", "RandomState", "Generator")
-    return is_named and kind.__module__.startswith(("random", "numpy.random", "torch"))
-
-
-def serial_of(generator: object) -> int:
-    """Return the serial of a generator, which no other generator has."""
-    with _lock:
-        # Removing the entry and adding it again keeps the least recently used generator first. The new serial is only
-        # used if the generator has no entry.
-        entry = _serials[id(generator)] = _serials.pop(id(generator), (next(_next_serial), generator))
-        if len(_serials) > _MAX_SERIALS:
-            del _serials[next(iter(_serials))]
-    return entry[0]
-
-
-def name_of(serial: int) -> str | None:
-    """Return the name of the script's global that holds the generator with a serial, or None."""
-    variables = vars(sys.modules[scopes.MAIN]).copy()
-    for name, value in variables.items():
-        its_serial, _ = _serials.get(id(value), (None, None))
-        if its_serial == serial:
-            return name
-    return None
-
-
-# --- in a worker
+Report: TypeAlias = Advanced | Refilled | Overwritten | Default
 
 _array_checks = itertools.count()
 """Counts the tasks of this worker that had shared arrays."""
@@ -150,13 +111,13 @@ _array_checks = itertools.count()
 class Watch:
     """Watches one task. Create it just before the task starts, and call :meth:`reports` afterwards."""
 
-    def __init__(self, settings: Iterable[Setting]) -> None:
+    def __init__(self, defaults: Iterable[Default]) -> None:
         self._scope = scopes.current
         """What the worker has loaded for the task: its globals, its functions, and the values to watch."""
         self._globals = self._scope.namespaces.get(scopes.MAIN, {})
         self._empty = [name for name, value in self._globals.items() if value is None]
         """The globals that are None before the task, and which it may load lazily."""
-        self._settings = settings
+        self._defaults = defaults
         # Record the state of the first few generators and shared arrays, from the task and from `scopes.initial`, which
         # has what the worker has loaded for the executor's initializer.
         values = list(itertools.islice((scopes.initial.watched | self._scope.watched).items(), _MAX_VALUES))
@@ -168,8 +129,8 @@ class Watch:
         self._begun = time.perf_counter()
 
     def reports(self) -> list[Report]:
-        """Return what the task has done, and the settings that the script has changed but the task has not seen."""
-        changes: list[Report] = [setting for setting in self._settings if has_default(setting)]
+        """Return what the task has done, and the variables of modules whose change the task has missed."""
+        changes: list[Report] = [default for default in self._defaults if _is_unchanged(default)]
         for serial, value, before in self._values:
             if (after := _state(serial, value)) != before:
                 changes.append(Overwritten(value.shape) if serial <= SHARED_ARRAY else Advanced(serial, before, after))
@@ -190,11 +151,11 @@ class Watch:
         return is_assigned_once and any(name in use.tested for use in uses)
 
 
-def has_default(setting: Setting) -> bool:
+def _is_unchanged(default: Default) -> bool:
     """Return whether a variable has the value that its module gives it, in this process."""
     with suppress(Exception):  # The module may not be imported here, or the comparison may fail.
-        value = vars(sys.modules[setting.module])[setting.name]
-        return type(value) is type(setting.default) and bool(value == setting.default)
+        value = vars(sys.modules[default.module])[default.name]
+        return type(value) is type(default.value) and bool(value == default.value)
     return False
 
 

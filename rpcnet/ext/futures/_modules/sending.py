@@ -1,0 +1,183 @@
+"""In the script: pickles the settings and lists the plugins that some tasks need."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from functools import lru_cache
+from types import CodeType
+from typing import Any, NamedTuple
+
+from rpcnet._core.codec.shared_parts import SHARED_BYTES
+from rpcnet.ext.futures._pickles import Pickle, digest_of
+from rpcnet.ext.futures._script import generators, program, streams
+from rpcnet.ext.futures._script.names import imports_in, names_in
+from rpcnet.ext.futures._script.picklers import Contents, TaskPickler, is_definition
+from rpcnet.ext.futures._script.reducers import SINGLE_DISPATCH_CODE
+from rpcnet.ext.futures._script.scopes import MAIN
+from rpcnet.ext.futures._script.type_hints import despite_annotations
+from rpcnet.ext.futures._warnings.watches import Default
+
+from .uses import Code, Place, Uses, Variable, Writer
+from .writes import MISSING, absolute_name
+
+_MAX_USES = 256
+"""The most searches whose results are cached."""
+
+
+class Setting(NamedTuple):
+    """Says what to do with the pickle of a value."""
+
+    place: Place | None
+    """None for subclasses, which only have to exist."""
+    digest: bytes
+    is_in_place: bool = False
+    """Whether the worker changes its own container, to which other modules may refer, instead of replacing it."""
+    precedes_imports: bool = False
+    is_final: bool = False
+    """Whether the variable belongs to the initializer from now on."""
+
+
+class Changes(NamedTuple):
+    """How a worker's modules must differ from their files."""
+
+    plugins: tuple[str, ...] = ()
+    settings: tuple[Setting, ...] = ()
+    generators: tuple[tuple[int, Place], ...] = ()
+    """The random generators of modules, each with its serial."""
+    unsent: tuple[Default, ...] = ()
+    """The variables that differ in the script, but cannot be sent. A worker reports those that have their default."""
+
+
+class _ValuePickler(TaskPickler):
+    """Pickles the value of a setting. Like a global, it is no argument, so its random generators get streams."""
+
+    def pickled(self, value: object) -> Pickle:
+        self._open_definitions.append(None)
+        return super().pickled(value)
+
+
+class Settings:
+    """Finds the changes for the tasks of one executor. Any thread may use it."""
+
+    def __init__(self, initializer: Contents) -> None:
+        self._initializer = initializer
+        self._uses: dict[object, Uses] = {}
+        """Caches each search. The present values of its variables are examined for every call."""
+
+    def of(self, contents: Contents, *, in_files: bool) -> tuple[Changes | None, list[Pickle], set[str]]:
+        """Return the changes for some tasks, a pickle for each setting, and the own modules that the tasks use.
+
+        The functions, classes and generators in the settings are added to ``contents``.
+        """
+        while (uses := self._uses_of(contents)) is not None:
+            size = len(contents.imported), len(contents.code)
+            changes, pickles = _collect(uses, contents, is_initializer=contents is self._initializer)
+            if size == (len(contents.imported), len(contents.code)):  # Otherwise the settings may use further settings.
+                pickles = [pickled.captured(in_files=in_files).for_sending(in_files=in_files) for pickled in pickles]
+                return changes if any(changes) else None, pickles, uses.modules
+        return None, [], set()
+
+    def _uses_of(self, contents: Contents) -> Uses | None:
+        tasks = _code_of(contents)
+        initializer = _code_of(self._initializer)
+        by_value = tasks.by_value | initializer.by_value
+        imported = tasks.imported + initializer.imported
+        if not imported and not any(map(_needs_search, by_value)):
+            return None
+        key = frozenset(map(id, imported)), by_value, id(sys.modules.get(MAIN)), len(program.cells())
+        if (uses := self._uses.get(key)) is None or uses.is_outdated():
+            if len(self._uses) >= _MAX_USES:
+                self._uses.clear()
+            uses = self._uses[key] = Uses(tasks, initializer)
+        return uses
+
+
+def _code_of(contents: Contents) -> Code:
+    values = list(contents.imported.values())
+    imported = [value for value in values if program.own_module_of(value) or program.is_namespace_package(value)]
+    return Code(imported, frozenset(contents.code))
+
+
+def _needs_search(code: CodeType) -> bool:
+    """Return whether a function of the script depends on other definitions without having them as globals."""
+    return _lists_subclasses(code) or any(program.is_own(absolute_name(name, MAIN)) for name in imports_in(code))
+
+
+@lru_cache(maxsize=1024)
+def _lists_subclasses(code: CodeType) -> bool:
+    return "__subclasses__" in names_in(code)
+
+
+def _collect(uses: Uses, contents: Contents, *, is_initializer: bool) -> tuple[Changes, list[Pickle]]:
+    settings: list[Setting] = []
+    pickles: list[Pickle] = []
+    unsent: list[Default] = []
+    if uses.lists_subclasses and (subclasses := _subclasses([*uses.classes, *contents.classes.values()])):
+        pickles.append(despite_annotations(_ValuePickler(contents).pickled, subclasses))
+        settings.append(Setting(None, digest_of(pickles[-1])))
+    for variable in uses.variables:
+        place = variable.place
+        value = place.value()
+        is_final = variable.writer is Writer.INITIALIZER
+        if value is MISSING or _equals(value, variable.default) or (is_final and not is_initializer):
+            continue
+        pickled = _pickled(variable, value, contents)
+        # An initializer that assigns to a large variable loads that value itself.
+        if pickled is not None and not (is_final and pickled.size >= SHARED_BYTES):
+            pickles.append(pickled)
+            settings.append(
+                Setting(place, digest_of(pickled), variable.is_in_place, variable.precedes_imports, is_final)
+            )
+        elif variable.default is not MISSING and variable.default != {} and not is_final:  # `{}` is likely a cache.
+            unsent.append(Default(place.module, place.path[-1], variable.default))
+    streamed: dict[int, Place] = {}
+    for place in uses.generators:
+        generator = place.value()
+        is_sent = any(setting.place == place for setting in settings)
+        if streams.is_generator(type(generator)) and not is_sent and not generators.has_global_generator([generator]):
+            serial = streams.serial_of(generator)
+            contents.generators[serial] = generator
+            streamed[serial] = place
+    return Changes(tuple(uses.plugins), tuple(settings), tuple(streamed.items()), tuple(unsent)), pickles
+
+
+def _subclasses(bases: list[type]) -> list[type]:
+    """Return all classes that derive from some classes, in the order in which ``__subclasses__`` lists them."""
+    found: dict[type, None] = {}
+    # A base comes first, because loading one of its subclasses out of turn would change the order.
+    for base in sorted(bases, key=lambda cls: len(cls.__mro__)):
+        unread = [base]
+        for cls in unread:  # The list grows during the loop.
+            unread += type.__subclasses__(cls)
+        found |= dict.fromkeys(unread[1:])
+    # If a module has created a class that has no name there, it does so in the worker too.
+    return [cls for cls in found if cls.__module__ == MAIN or not is_definition(cls)]
+
+
+def _equals(value: object, default: object) -> bool:
+    with suppress(Exception):  # A container may hold arrays, whose comparison has no truth value.
+        return type(value) is type(default) and bool(value == default)
+    return False
+
+
+def _pickled(variable: Variable, value: Any, contents: Contents) -> Pickle | None:
+    """Return the pickle of a setting; None if the variable is left to the workers.
+
+    Raises:
+        Exception: the script has certainly set the variable, and its value cannot be pickled.
+    """
+    if variable.writer is Writer.TASKS:
+        return None
+    if variable.is_in_place and getattr(value, "__code__", None) is SINGLE_DISPATCH_CODE:
+        value = dict(value.registry)
+    try:
+        return despite_annotations(_ValuePickler(contents).pickled, value)
+    except Exception as error:
+        if not variable.is_needed:
+            return None
+        error.add_note(
+            f"tasks use {variable.place}, which the script has set to a value that cannot be pickled; "
+            "set it in an initializer too"
+        )
+        raise

@@ -1,0 +1,73 @@
+"""Tasks see what the script has done to its own modules, as they would in a loop."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = [
+    pytest.mark.skipif(sys.platform == "win32", reason="Windows has no worker processes"),
+    pytest.mark.untraced,
+    pytest.mark.slow,
+]
+KEEP = {"keep_globals": True}
+
+
+@pytest.mark.parametrize(
+    ("options", "form", "seeds"),
+    [
+        ({}, "map", [0, 1, 2]),
+        (KEEP, "submit", [3, 4, 5]),
+        pytest.param({}, "joblib", [*range(6, 20)], marks=pytest.mark.release),
+        pytest.param({}, "submit", [*range(20, 40)], marks=pytest.mark.release),
+        pytest.param(KEEP | {"hosts": ["localhost"]}, "map", [*range(40, 50)], marks=pytest.mark.release),
+    ],
+)
+def test_scripts_with_settings_plugins_and_generators_have_the_output_of_a_loop(options, form, seeds, tmp_path):
+    command = [sys.executable, Path(__file__).with_name("_setting_programs.py"), json.dumps([options, form, seeds])]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    outputs = json.loads(done.stdout)
+    assert "config.LIMIT, which the script has set to a value that cannot be pickled" in outputs.pop("unpicklable")[1]
+    assert "config.mode, but tasks see the value from the module's file" in outputs.pop("shared writer")[1]
+    for name, (expected, _) in outputs.items():
+        assert expected, name
+        assert "Traceback" not in expected, expected
+    differences = [
+        f"{name}: {expected}but {actual}" for name, (expected, actual) in outputs.items() if actual != expected
+    ]
+    assert not differences, "\n".join(differences)
+
+
+OUT_OF_ORDER = """
+import os, time
+import config
+from rpcnet.ext.futures import ClusterExecutor
+
+def read(crashes):
+    if crashes and not os.path.exists("crashed"):
+        while not os.path.exists("go"):
+            time.sleep(0.01)
+        open("crashed", "w").close()
+        os._exit(1)
+    return config.LIMIT, dict(config.OPTIONS)
+
+with ClusterExecutor(2, idempotent=True) as pool:
+    first = pool.submit(read, True)
+    config.LIMIT = config.OPTIONS["size"] = 5
+    second = pool.submit(read, False).result()
+    open("go", "w").close()
+    print(first.result(), second)
+    config.LIMIT = 0
+    config.OPTIONS.clear()
+    print(*{str(result) for result in pool.map(read, [False] * 8)})
+"""
+
+
+def test_a_task_that_runs_again_has_the_settings_of_its_submission(tmp_path):
+    (tmp_path / "config.py").write_text("LIMIT = 0\nOPTIONS = {}\n")
+    (tmp_path / "script.py").write_text(OUT_OF_ORDER)
+    output = subprocess.check_output([sys.executable, "script.py"], cwd=tmp_path, text=True)
+    assert output.splitlines() == ["(0, {}) (5, {'size': 5})", "(0, {})"]
