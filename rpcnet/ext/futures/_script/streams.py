@@ -28,6 +28,7 @@ import sys
 import threading
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from types import MethodType
 from typing import Any, NamedTuple, TypeAlias
 
 import attrs
@@ -144,7 +145,8 @@ class _KnownGenerators:
 
 
 _known = _KnownGenerators()
-_RANDOM_AT_IMPORT = random.getstate()
+_GLOBAL_RANDOM = global_generator(_RANDOM)
+_RANDOM_AT_IMPORT = _GLOBAL_RANDOM.getstate()
 
 
 def serial_of(generator: object) -> int:
@@ -174,8 +176,8 @@ class CommonGenerators:
     def now(self) -> dict[Key, object]:
         """Return the generators that need streams."""
         generators: dict[Key, object] = dict(self._of_initializer.items())
-        if self._may_be_seeded or random.getstate() != _RANDOM_AT_IMPORT:
-            generators[_RANDOM] = global_generator(_RANDOM)
+        if self._may_be_seeded or _GLOBAL_RANDOM.getstate() != _RANDOM_AT_IMPORT:
+            generators[_RANDOM] = _GLOBAL_RANDOM
         if _is_numpy_seeded():
             generators[_NUMPY] = global_generator(_NUMPY)
         return generators
@@ -183,7 +185,8 @@ class CommonGenerators:
 
 def _may_seed_random(module: str) -> bool:
     variables = program.variables_of(module).copy()
-    has_random = any(value is random or value is random.seed for value in variables.values())
+    owners = [value.__self__ if type(value) is MethodType else value for value in variables.values()]
+    has_random = any(owner is random or owner is _GLOBAL_RANDOM for owner in owners)
     return has_random and any(b"seed(" in source for source in program.sources_of(module))
 
 
