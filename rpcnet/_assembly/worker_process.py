@@ -234,7 +234,7 @@ class WorkerProcessAssembly:
         # After too many calls, or with too much memory, the process asks the node to replace it.
         wear = Wear(settings["max_calls"], settings["max_memory_bytes"], lambda *why: sock.tell(Message.WORN_OUT, why))
         self._server = ProcessServer(sock, claims, self._table, config, self._handle_message, wear=wear)
-        self._metrics = AppMetrics(self._client_middleware)
+        self._metrics = AppMetrics(self._client_middleware, is_merged=True)
         self._metrics_wanted = trio.Semaphore(0)
         """Counts the node's requests for metrics that have not been answered."""
         self._describer = JsonDescriber(self._table.definitions, sock)

@@ -7,10 +7,10 @@ A ``Family`` is one metric as plain data: its name, its type and its samples.
 
 The rules of this file:
 
-* Counters, histograms and summaries are summed over all processes, including the processes that have ended. So they
-  have the same names and labels as without worker processes, and never decrease.
-* Any other value, such as a gauge, cannot be summed. It gets labels that name its process, and disappears when that
-  process ends.
+* The library's own counters, histograms and summaries are summed over all processes, including the processes that
+  have ended. So they have the same names and labels as without worker processes, and never decrease.
+* Any other value cannot be summed. It gets labels that name its process, and disappears when that process ends. That
+  applies to gauges, and to every value of a custom collector, which may report the same total in each process.
 * If processes disagree about the type or the buckets of a metric, as after a reload, the metric starts again with the
   values of the newest process.
 * A *collector* is an entry of a registry, such as a gauge with a function. If it raises or hangs, only its own metrics
@@ -42,6 +42,13 @@ _SECOND_PASS_TIMEOUT = 0.5
 _LOG_INTERVAL = 600.0
 """The minimum number of seconds between two log records about the same collector."""
 _CUMULATIVE = ("counter", "histogram", "summary")
+_OF_ONE_PROCESS = ("Counter", "Histogram", "Summary", "ProcessCollector", "GCCollector")
+"""The collectors of ``prometheus_client`` whose counts are known to describe only their own process."""
+_NOT_SUMMED = "rpcnet_not_summed"
+"""The label with which a worker process marks the samples of a custom collector for its node.
+
+Its value is empty. A node of 0.12.0 passes the label on, and Prometheus ignores an empty label.
+"""
 
 
 Part = tuple[Mapping[str, str] | None, Iterable[Family]]
@@ -56,10 +63,12 @@ class AppMetrics:
     Args:
         client_middleware: the client middleware of this process. If it includes ``ClientCalls``, the middleware that
             measures outgoing calls for Prometheus, then the metrics of that middleware are collected too.
+        is_merged: whether the metrics will be merged with those of other processes.
     """
 
-    def __init__(self, client_middleware: Iterable[object] = ()) -> None:
+    def __init__(self, client_middleware: Iterable[object] = (), *, is_merged: bool = False) -> None:
         self._client_middleware = client_middleware
+        self._is_merged = is_merged
         self._reader = RegistryReader()
 
     async def collect(self) -> list[Any] | None:
@@ -67,7 +76,8 @@ class AppMetrics:
         registry = getattr(sys.modules.get("prometheus_client"), "REGISTRY", None)
         if registry is None:
             return None
-        return client_metrics(self._client_middleware) + await self._reader.collect_in_thread(registry)
+        collected = await self._reader.collect_in_thread(registry, is_merged=self._is_merged)
+        return client_metrics(self._client_middleware) + collected
 
 
 class RegistryReader:
@@ -89,7 +99,7 @@ class RegistryReader:
                 metrics += source.report()
         return metrics
 
-    async def collect_in_thread(self, registry: Any) -> list[Any]:
+    async def collect_in_thread(self, registry: Any, *, is_merged: bool = False) -> list[Any]:
         """Return the metrics that another thread can read in time. A checkpoint."""
         async with self._one_scrape:
             sources = self._begin_scrape(registry)
@@ -100,7 +110,7 @@ class RegistryReader:
             unread = await _read_in_thread(punctual, COLLECT_TIMEOUT)
             if unread or slow:
                 await _read_in_thread(unread + slow, _SECOND_PASS_TIMEOUT)
-            return [metric for source in sources for metric in source.report()]
+            return [metric for source in sources for metric in source.report(is_merged=is_merged)]
 
     def _begin_scrape(self, registry: Any) -> list[_Source]:
         """Return a source for each collector that is registered now, and mark its metrics as out of date."""
@@ -116,6 +126,8 @@ class _Source:
 
     def __init__(self, collector: Any) -> None:
         self.collector = collector
+        library = sys.modules["prometheus_client"]
+        self._is_custom = not isinstance(collector, tuple(getattr(library, name) for name in _OF_ONE_PROCESS))
         self.is_current = False
         """Whether a read has succeeded since the start of this scrape."""
         self.is_slow = False
@@ -149,12 +161,14 @@ class _Source:
             self.is_slow = time.monotonic() - self.started_at > COLLECT_TIMEOUT
             self._reading.release()
 
-    def report(self) -> list[Any]:
+    def report(self, *, is_merged: bool = False) -> list[Any]:
         """Return the metrics for this scrape. If the collector has not delivered any, repeat its last summed values."""
         if self.is_current:
-            return self._metrics
+            return [_marked(metric) for metric in self._metrics] if is_merged and self._is_custom else self._metrics
         if self._reading.locked():
             self._log(logging.WARNING, "has not returned in time")
+        if self._is_custom:
+            return []
         return [_summed_part(metric) for metric in self._metrics if metric.type in _CUMULATIVE]
 
     def _log(self, level: int, problem: str, error: Exception | None = None) -> None:
@@ -217,7 +231,15 @@ class _TargetInfo:
 def _is_summed(metric_type: str, labels: Mapping[str, str]) -> bool:
     """Return whether the values of a sample in several processes can be added up."""
     is_quantile = metric_type == "summary" and "quantile" in labels
-    return metric_type in _CUMULATIVE and not is_quantile
+    return metric_type in _CUMULATIVE and not is_quantile and _NOT_SUMMED not in labels
+
+
+def _marked(metric: Any) -> Any:
+    """Return a copy of a metric object whose samples are not summed."""
+    marked = copy.copy(metric)
+    if metric.type in _CUMULATIVE:
+        marked.samples = [sample._replace(labels={**sample.labels, _NOT_SUMMED: ""}) for sample in metric.samples]
+    return marked
 
 
 def _summed_part(metric: Any) -> Any:
@@ -268,7 +290,7 @@ def _replaces(new: Family, old: Family) -> bool:
 
 def _labelled(sample_labels: Mapping[str, str], process_labels: Mapping[str, str]) -> dict[str, str]:
     """Add the labels of a process to those of a sample. A name that the application already uses gets a prefix."""
-    labels = dict(sample_labels)
+    labels = {name: value for name, value in sample_labels.items() if name != _NOT_SUMMED}
     for name, value in process_labels.items():
         labels[f"rpcnet_{name}" if name in sample_labels else name] = value
     return labels

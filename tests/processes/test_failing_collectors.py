@@ -10,7 +10,7 @@ import prometheus_client
 import pytest
 import trio
 from _pools import PATIENCE, needs_workers, serving, states, until
-from prometheus_client import CollectorRegistry, Counter, Gauge
+from prometheus_client import CollectorRegistry, Counter, Gauge, Summary
 from prometheus_client.core import Metric
 
 import rpcnet
@@ -68,17 +68,17 @@ async def test_a_gauge_that_raises_is_left_out_and_logged_once_even_if_it_flaps(
     assert record.exc_info[0] is KeyError
 
 
-async def test_a_failed_collector_repeats_only_its_summed_values_until_it_is_unregistered(registry):
+async def test_a_failed_metric_repeats_only_its_summed_values_until_it_is_unregistered(registry):
     latency = Metric("latency", "", "summary")
     latency.add_sample("latency_count", {}, 4)
     latency.add_sample("latency", {"quantile": "0.5"}, 0.25)
     results = [[latency]]
 
-    class Once:
+    class Once(Summary):
         def collect(self):
             return results.pop()
 
-    registry.register(collector := Once())
+    collector = Once("latency", "", registry=registry)
     application = app_metrics.AppMetrics()
     assert await values_of(application) == {"latency_count": 4, "latency": 0.25}
     assert await values_of(application) == {"latency_count": 4}
@@ -200,12 +200,30 @@ async def test_the_sums_stay_exact_if_a_collector_is_missing_from_the_last_repor
         await shop.order(state)
         if state == "hangs":
             await scrape(url)  # The process answers only after the node has stopped waiting.
-        assert await scrape(url) == {"db_queries_total": 1, "orders_total": 2}
+        still_reported = {"db_queries_total": 1} if state == "null" else {}
+        assert await scrape(url) == {**still_reported, "orders_total": 2}
 
         assert await shop.order(state) == first  # This call makes the process due for recycling.
         await until(lambda: states(node) == ["ready"] and node.statistics().processes[0].pid != first)
         await shop.order("up")
         while (values := await scrape(url))["orders_total"] < 4:  # The first process may still be exiting.
-            assert values["db_queries_total"] == 2
-        assert values == {"db_queries_total": 2, "db_rows": 7, "orders_total": 4}
+            assert values["db_queries_total"] == 1
+        assert values == {"db_queries_total": 1, "db_rows": 7, "orders_total": 4}
+        nursery.cancel_scope.cancel()
+
+
+@needs_workers
+@pytest.mark.slow
+async def test_the_counter_of_a_custom_collector_has_one_series_for_each_process():
+    pool = rpcnet.ProcessPool("_failing_collectors_app:Outage", workers=2)
+    async with serving(pool) as (node, _), trio.open_nursery() as nursery:
+        url = await nursery.start(serve_metrics, node, "127.0.0.1:0")
+        await until(lambda: states(node) == ["ready", "ready"])
+        await node.stub(Outage).order("up")
+        async with httpx.AsyncClient(timeout=PATIENCE, trust_env=False) as prometheus:
+            page = (await prometheus.get(url)).text
+        series = dict(re.findall(r'(?m)^db_queries_total\{pool="[^"]+",worker="(\d)"\} (\S+)', page))
+        assert (sorted(series), sorted(series.values())) == (["0", "1"], ["0.0", "1.0"])
+        for line in ("# TYPE db_queries_total counter", "orders_total 1.0"):
+            assert line in page.splitlines()
         nursery.cancel_scope.cancel()
