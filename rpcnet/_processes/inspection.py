@@ -10,15 +10,17 @@ The rules of this file:
   loop is blocked does the thread compute the response itself.
 * A worker process in which a handler holds the GIL cannot respond. The node sends it no further request until it has
   responded, so requests do not accumulate.
+* A request about no call is a *probe* of the event loop. If the loop is blocked, the response is ``false``.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import math
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import Future, wait
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
@@ -29,6 +31,10 @@ log = logging.getLogger("rpcnet.node")
 _READ_BYTES = 64 << 10
 _BLOCKED_AFTER = 0.3
 """Seconds for which the thread waits for the event loop, before it computes a response itself."""
+_PROBE: tuple[list[object], bool] = ([], False)
+_PROBE_INTERVAL = 1.0
+_SILENT_FOR = 2.0
+"""Seconds for which the event loop must have answered no probe, so that its process is shown as blocked."""
 
 
 class Inspector:
@@ -74,6 +80,42 @@ class Inspector:
         return b"".join(parts)
 
 
+class LoopProbe:
+    """Finds out whether the event loop of a worker process is blocked, although no call waits for that process.
+
+    The result only appears in the statistics. A process is only probed while its oldest call stays the same, so short
+    calls cause no probes.
+    """
+
+    def __init__(self, inspector: Inspector, calls: Collection[int]) -> None:
+        self._inspector = inspector
+        self._calls = calls
+        """The ids of the process's unanswered calls, the oldest first."""
+        self._oldest: int | None = None
+        self._due = math.inf
+        self._silent_since = math.inf
+
+    @property
+    def is_blocked(self) -> bool:
+        return self._oldest in self._calls and trio.current_time() >= self._silent_since + _SILENT_FOR
+
+    def check(self, now: float, nursery: trio.Nursery) -> None:
+        """Start a probe if one is due. The supervisor calls this regularly while the process has calls."""
+        if self._oldest not in self._calls:
+            self._oldest = next(iter(self._calls), None)
+            self._due = now + _PROBE_INTERVAL
+            self._silent_since = math.inf
+        elif now >= self._due:
+            self._due = math.inf
+            self._silent_since = min(self._silent_since, now)
+            nursery.start_soon(self._probe)
+
+    async def _probe(self) -> None:
+        if await self._inspector.ask(*_PROBE) is not False:
+            self._silent_since = math.inf
+        self._due = trio.current_time() + _PROBE_INTERVAL
+
+
 @contextmanager
 def answering_in_thread(descriptor: int, answer: Callable[..., object]) -> Iterator[None]:
     """Run the worker process's end: a thread that calls ``answer`` with the arguments of each request.
@@ -98,15 +140,18 @@ def answering_in_thread(descriptor: int, answer: Callable[..., object]) -> Itera
         if response.set_running_or_notify_cancel():
             response.set_result(compute(request))
 
+    def compute_beside_loop(request: bytes) -> bytes:
+        return _line(value=False) if request == _line(_PROBE) else compute(request)
+
     def respond(request: bytes) -> bytes:
         if not is_loop_free.is_set():  # the loop has not even got to an earlier request, so it is still blocked
-            return compute(request)
+            return compute_beside_loop(request)
         is_loop_free.clear()
         response = Future[bytes]()
         token.run_sync_soon(compute_in_loop, request, response)
         wait([response], _BLOCKED_AFTER)
         if response.cancel():  # the loop has not begun to compute the response
-            return compute(request)
+            return compute_beside_loop(request)
         return response.result()
 
     def serve() -> None:

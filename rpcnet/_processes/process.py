@@ -75,7 +75,7 @@ from .adoption import AdoptedProcess, reap_group
 from .claims import ClaimIssuer
 from .counters import Batches, ClientCounts, Loaded, read_batches
 from .described import Described
-from .inspection import Inspector
+from .inspection import Inspector, LoopProbe
 from .launching import Child, Launch
 from .logs import log_received
 from .passed_parts import pass_parts
@@ -309,6 +309,7 @@ class WorkerProcess:
 
         self.calls: dict[int, SentCall] = {}
         """The calls that the process has not answered, by id, in the order in which they were sent."""
+        self.probe = LoopProbe(self.inspector, self.calls)
         self.jobs: dict[int, SentCall] = {}
         """The jobs among :attr:`calls`."""
         self.jobs_of: defaultdict[int | str, int] = defaultdict(int)

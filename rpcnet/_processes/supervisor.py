@@ -250,7 +250,7 @@ class PoolSupervisor:
                 spill_overs=seat.spill_overs,
             )
             in_seat = [
-                attrs.evolve(down, pid=process.pid, state=_state_of(process), calls=len(process.calls))
+                attrs.evolve(down, pid=process.pid, state=_shown_state(process), calls=len(process.calls))
                 for process in self._processes
                 if process.index == seat.index
             ]
@@ -322,7 +322,8 @@ class PoolSupervisor:
             await nursery.start(self._reader.run)
             for seat in self._seats:
                 nursery.start_soon(self._keep_filled, seat, nursery, reap, name=f"rpcnet worker process {seat.index}")
-            for task in (self._watch, self._replace_on_request, self._drain_with_node):
+            nursery.start_soon(self._watch, nursery)
+            for task in (self._replace_on_request, self._drain_with_node):
                 nursery.start_soon(task)
             try:
                 await self._wait_entered()
@@ -837,7 +838,7 @@ class PoolSupervisor:
     # --- watching the processes
 
     @enable_ki_protection
-    async def _watch(self) -> None:
+    async def _watch(self, nursery: trio.Nursery) -> None:
         """Check the processes regularly, as long as there are calls or a process is stopping."""
         while True:
             calls_before = self._calls
@@ -847,6 +848,7 @@ class PoolSupervisor:
                 if process.calls or process.stalled_since is not None or process.is_frozen:
                     self._check_stall(process, now)
                     self._check_cancelled(process, now)
+                    process.probe.check(now, nursery)
                     process.check_deadline()  # Kills the process if an executor's task has outrun its time limit.
                 if process.needs_successor and self._can_stop_early(process):
                     self._retire(process)
@@ -941,6 +943,11 @@ def _state_of(process: WorkerProcess) -> str:
     if process.state is State.READY and process.stalled_since is not None:
         return "stalled"
     return process.state.value
+
+
+def _shown_state(process: WorkerProcess) -> str:
+    """Return the state for the statistics, where a blocked process is stalled even if no call waits for it."""
+    return "stalled" if process.state is State.READY and process.probe.is_blocked else _state_of(process)
 
 
 def pause_before_restart(last_pause: float, ready_since: float | None) -> float:

@@ -40,6 +40,19 @@ async def test_a_handler_that_holds_the_gil_delays_no_later_call(signs, method):
         assert restarts(node) == 0
 
 
+@pytest.mark.slow
+async def test_a_worker_is_shown_as_stalled_even_if_no_call_waits_for_it(signs):
+    async with serving(pool_of(2)) as (node, work), trio.open_nursery() as nursery:
+        await until(lambda: states(node) == ["ready", "ready"])
+        nursery.start_soon(work.wait, "patient")
+        await sign("patient")
+        with gil_held():
+            nursery.start_soon(work.block_and_wait, "held")
+            await until(lambda: sorted(states(node)) == ["ready", "stalled"])
+        await until(lambda: states(node) == ["ready", "ready"])
+        (signs / "go").touch()
+
+
 async def test_the_traceback_of_a_worker_that_fails_is_only_for_the_log(monkeypatch, caplog):
     def start_and_fail(process, *arguments):
         sent = start_call(process, *arguments)
