@@ -84,6 +84,8 @@ class NodeStatistics:
     """The values of the methods with ``@loaded``, by method."""
     avoided: tuple[tuple[str, str], ...] = ()
     """``(method, reason)`` for each method for which callers have avoided this node in the last minute."""
+    blocked_by: tuple[str, float] | None = None
+    """``(method, seconds)`` for the handler that has blocked the event loop longest in the last minute, if any."""
     client: ClientStatistics
     """The counters of the node's default client, added to the counters of the clients in its worker processes."""
     processes: tuple[ProcessStatistics, ...] = ()

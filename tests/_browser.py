@@ -1,14 +1,22 @@
-"""Finds a browser for Playwright."""
+"""Finds a browser for Playwright, and opens a page in it."""
 
 from __future__ import annotations
 
+import asyncio
 import os
+import re
 import shutil
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
+from unittest import mock
 
 import playwright
 import pytest
+from playwright.sync_api import Page, ViewportSize, expect, sync_playwright
+
+DESK, PHONE = ViewportSize(width=1280, height=900), ViewportSize(width=390, height=844)
+PATIENCE = 90_000  # milliseconds
 
 
 def find_chromium(environment: Mapping[str, str]) -> str | None:
@@ -33,3 +41,26 @@ def require_chromium() -> str:
     if path is None:
         pytest.skip("Chromium is not installed: apt-get install chromium-headless-shell, or set CHROME_PATH")
     return path
+
+
+@contextmanager
+def opened(chromium: str, url: str, size: ViewportSize = DESK) -> Iterator[Page]:
+    """Open a page; errors on the page and requests to other hosts fail the test."""
+    expect.set_options(timeout=PATIENCE)
+    # Where trio-asyncio was imported, asyncio creates loops that run on Trio, and no Trio run is active here.
+    with mock.patch("asyncio.new_event_loop", asyncio.SelectorEventLoop), sync_playwright() as driver:
+        browser = driver.chromium.launch(
+            executable_path=chromium, args=["--no-sandbox", "--disable-background-networking"]
+        )
+        page = browser.new_page(viewport=size)
+        page.set_default_timeout(PATIENCE)
+        complaints: list[str] = []
+        page.on("console", lambda message: complaints.append(message.text))
+        page.on("pageerror", lambda error: complaints.append(str(error)))
+        page.on("request", lambda request: None if request.url.startswith(url) else complaints.append(request.url))
+        page.goto(url)
+        yield page
+        browser.close()
+    # Refusals are as they should be. Chromium's advice about reading pixels concerns a test, and not the page.
+    expected = re.compile("Failed to load resource: the server responded with a status of 40[01]|Canvas2D: Multiple")
+    assert [complaint for complaint in complaints if not expected.match(complaint)] == []

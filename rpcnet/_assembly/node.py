@@ -89,6 +89,7 @@ from rpcnet._tasks.channels.subscriptions import SubscriptionHub
 from rpcnet._tasks.failure_detector import FailureDetectorTask
 from rpcnet._tasks.membership import MembershipTask
 from rpcnet._tasks.registry import RegistryTask
+from rpcnet._tasks.rpc_server import longest_block
 from rpcnet._tasks.seeds.joining import Joiner, SeedTask
 from rpcnet._tasks.seeds.snapshot_writer import SnapshotWriter
 from rpcnet._tasks.supervisor import NodeTask
@@ -725,6 +726,7 @@ class NodeAssembly(ServerAssembly):
             dropped_events={**self.bus.dropped(), "subscriptions": self.hub.dropped},
             restarts=dict(self.supervisor.restarts),
             avoided=self._failures.avoided(),
+            blocked_by=longest_block(self.bus),
             # (running calls, limit) for each method that has a `concurrency` of its own. `slots.service` is only set if
             # a whole service shares the limit. The 0 for `capacity` has no effect on the number of slots.
             method_slots={

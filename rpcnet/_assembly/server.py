@@ -669,11 +669,15 @@ class ServerAssembly:
         """Return the application's own metrics in the worker processes, if there are any."""
         return [] if self._processes is None else await self._processes.app_metrics()
 
-    async def list_calls(self, *, older_than: float, limit: int, stacks: bool) -> CallListing:
+    async def list_calls(
+        self, *, older_than: float, limit: int, stacks: bool, each_method: bool = False
+    ) -> CallListing:
         """Return the oldest running and waiting calls. A checkpoint."""
         queued = self.endpoint.calls.waiting
         processes = [] if self._processes is None else self._processes.processes()
-        return await list_calls(self.table, queued, processes, older_than=older_than, limit=limit, stacks=stacks)
+        return await list_calls(
+            self.table, queued, processes, older_than=older_than, limit=limit, stacks=stacks, each_method=each_method
+        )
 
     def counters(self) -> dict[str, Any]:
         """Return the counters that servers and nodes have in common."""

@@ -206,7 +206,14 @@ class AdminService(Admin):
         return {name: _method_report(calls) for name, calls in served.items() if not name.startswith(_BUILTIN)}
 
     @rpc(idempotent=True)
-    async def calls(self, older_than: float = 0.0, limit: int = 100, stacks: bool = False) -> CallListing:  # noqa: FBT001, FBT002
+    async def calls(
+        self,
+        older_than: float = 0.0,
+        limit: int = 100,
+        stacks: bool = False,  # noqa: FBT001, FBT002 - sent as is
+        *,
+        each_method: bool = False,
+    ) -> CallListing:
         if not 1 <= limit <= MAX_CALLS:
             raise InvalidArgument(f"limit = {limit}: must be from 1 to {MAX_CALLS}")
         if not older_than >= 0:  # Unlike `older_than < 0`, this also rejects NaN.
@@ -219,7 +226,8 @@ class AdminService(Admin):
             )
         if stacks and not call._incoming.session.wants_tracebacks:  # noqa: SLF001 - private only for users
             raise PermissionDenied("stacks are only sent to a client with RpcConfig(tracebacks=True)")
-        return await call.node._assembly.list_calls(older_than=older_than, limit=limit, stacks=stacks)  # noqa: SLF001
+        assembly = call.node._assembly  # noqa: SLF001 - part of the package
+        return await assembly.list_calls(older_than=older_than, limit=limit, stacks=stacks, each_method=each_method)
 
     @rpc(idempotent=True)
     async def rtt(self, node: str, count: int = 3) -> RttReport:

@@ -184,13 +184,21 @@ class Admin:
         raise NotImplementedError
 
     @rpc(idempotent=True)
-    async def calls(self, older_than: float = 0.0, limit: int = 100, stacks: bool = False) -> CallListing:  # noqa: FBT001, FBT002
+    async def calls(
+        self,
+        older_than: float = 0.0,
+        limit: int = 100,
+        stacks: bool = False,  # noqa: FBT001, FBT002 - sent as is
+        *,
+        each_method: bool = False,
+    ) -> CallListing:
         """Return the oldest running and waiting calls of the node, without those of built-in services.
 
         Args:
             older_than: the minimum age, in seconds.
             limit: the maximum number of calls, from 1 to 1000.
             stacks: whether to find out where each call waits.
+            each_method: whether the methods share the limit, so that many old streams cannot hide another call.
 
         Raises:
             PermissionDenied: stacks were requested, and the node or the caller has not set ``RpcConfig.tracebacks``.

@@ -11,10 +11,14 @@ The rules of this file:
 * Times are Unix times in seconds. Measurements are rounded to three significant digits, so that noise does not count as
   a change.
 * Only the latest events and samples are kept, for pages that open later. A *sample* is one point in the charts.
+* While the members cannot be read, ``cluster`` has a ``problem``, and the page marks the members with their age.
+* Events are lost while no node can be reached, and while the dashboard changes to another node. So the board compares
+  the members with the events that it has, and adds an event for each departure that it has missed.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -26,20 +30,25 @@ from rpcnet.events import NodeState
 
 from .event_details import detail_of
 from .figures import CallBook, Rates, rounded
-from .services import summarize
+from .services import summarize, worst_first
 
 MOST_EVENTS = 400
 """The number of events that are kept for pages that open later."""
 MOST_SAMPLES = 300
 """The number of load samples that are kept: ten minutes, with one every two seconds."""
 MOST_SERVICES = 24
-"""The number of services in a sample, the busiest first."""
+"""The number of services in a sample, the busiest first. It has as many methods, the worst first."""
+SERVICE_MEMORY = 3600.0
+"""Seconds for which a service that has lost its last node is shown as missing. It may have been retired on purpose."""
 
 _SAME_MOMENT = 2.0
 """Seconds by which the start of a member's state may vary and still count as unchanged.
 
 The start is computed from an age, so it is slightly different in each report.
 """
+_AFTER_OUTAGE = 30.0
+"""Seconds after an outage in which a member that turns out to be gone counts as lost in that outage."""
+_DEPARTURES = {NodeState.FAILED: "NodeFailed", NodeState.LEFT: "NodeLeft"}
 _N_FIGURES = 4
 """The number of values about calls at the end of ``_Member.vitals``, which come from ``Rates.row()``."""
 
@@ -60,6 +69,17 @@ class _Member:
     """The number of the last change of ``record``."""
     vitals_changed: int
     """The number of the last change of ``vitals``."""
+
+
+@attrs.define(eq=False)
+class _Joined:
+    """A member that is present according to the events."""
+
+    name: str
+    boot_id: int | None
+    """Changes when the member restarts."""
+    was_absent: bool = False
+    """Whether the member was not present in the latest list of members."""
 
 
 @attrs.define(eq=False)
@@ -86,14 +106,35 @@ class Board:
     """The number of the last change of ``services``."""
     _reports: list[MemberReport] = attrs.field(factory=list, init=False)
     """The latest reports about the members, from which the tables are computed."""
-    _joined: set[str | None] = attrs.field(factory=set, init=False)
-    """The members whose ``NodeJoined`` has been received, and that have not failed or left since; see :meth:`knows`."""
+    read_at: float | None = attrs.field(default=None, init=False)
+    """When the members were last read. Each message to a page includes this time, so it counts as no change."""
+    _joined: dict[str, _Joined] = attrs.field(factory=dict, init=False)
+    """The members that have joined, and have not failed or left since, by their ids."""
+    _lost_contact_at: float = attrs.field(default=-math.inf, init=False)
+    """When the latest series of failed attempts to read the members began."""
+    _without_contact_at: float = attrs.field(default=-math.inf, init=False)
+    """When the latest of these attempts failed."""
+    _served_at: dict[str, float] = attrs.field(factory=dict, init=False)
+    """When each service was last seen on a member, for ``SERVICE_MEMORY``."""
 
     def take_cluster(self, cluster: Mapping[str, Any]) -> None:
         """Update the data about the cluster as a whole, and about the node that reports it."""
         if self.cluster != cluster:
             self.cluster = dict(cluster)
             self.cluster_changed = self._next_change()
+
+    def lose_contact(self, problem: str, now: float) -> None:
+        """Record why the members could not be read, and remove the figures that only their list provides."""
+        if self.cluster.get("problem") is None and self.read_at is not None:
+            self._lost_contact_at = now
+            self._add_event("ContactLost", now, detail=f"{self.cluster.get('name')} does not answer")
+        self._without_contact_at = now
+        self.take_cluster({**self.cluster, "problem": problem})
+        for member in self.members.values():
+            if any(value is not None for value in member.vitals):
+                member.vitals = [None] * len(member.vitals)
+                member.vitals_changed = self._next_change()
+        self._update_services(now)
 
     def take_members(self, members: Iterable[MemberReport], now: float) -> None:
         """Replace all members. A member that is not in the list is removed.
@@ -102,6 +143,9 @@ class Board:
             members: the members, as the node reports them.
             now: the current time of day.
         """
+        if self.cluster.get("problem") is not None and self.read_at is not None:
+            self._add_event("ContactRestored", now)
+        self.read_at = now
         current = {member.id: member for member in members}
         for gone in [node_id for node_id in self.members if node_id not in current]:
             del self.members[gone]
@@ -109,10 +153,37 @@ class Board:
         for member in current.values():
             self._take_member(member, now - member.age)
         self._reports = list(current.values())
-        self._update_services()
+        self._add_missed_departures(current, now)
+        self._served_at = {service: at for service, at in self._served_at.items() if at > now - SERVICE_MEMORY}
+        for member in current.values():
+            if member.state is not NodeState.LEFT:
+                self._served_at.update(dict.fromkeys(member.services, now))
+        self._update_services(now)
 
-    def _update_services(self) -> None:
-        services = summarize(self._reports, self.calls)
+    def _add_missed_departures(self, current: Mapping[str, MemberReport], now: float) -> None:
+        """Add an event for each member that is gone without one. The second list decides, since events can be late."""
+        for node_id, joined in list(self._joined.items()):
+            member = current.get(node_id)
+            is_absent = member is None or member.state in _DEPARTURES
+            if is_absent and joined.was_absent:
+                del self._joined[node_id]
+                if member is None:
+                    self._add_loss(node_id, joined, now)
+                else:
+                    self._add_event(_DEPARTURES[member.state], now - member.age, node_id, joined.name)
+            joined.was_absent = is_absent
+
+    def _add_loss(self, node_id: str, joined: _Joined, found_at: float) -> None:
+        """Add that a member has failed or left at an unknown time. After an outage, its start is the best guess."""
+        follows_outage = self._lost_contact_at <= found_at < self._without_contact_at + _AFTER_OUTAGE
+        self._add_event("NodeLost", self._lost_contact_at if follows_outage else found_at, node_id, joined.name)
+
+    def _update_services(self, now: float) -> None:
+        services = summarize(self._reports, self.calls, self._served_at)
+        for row in services["blocked"]:
+            if row not in self.services.get("blocked", ()):
+                detail = f"by {row['method']}, for {row['seconds']:g} s"
+                self._add_event("LoopBlocked", now, row["id"], row["node"], detail=detail)
         if self.services != services:
             self.services = services
             self.services_changed = self._next_change()
@@ -159,31 +230,46 @@ class Board:
 
         Each new stream of events begins with a ``NodeJoined`` for every member, so a reconnect would repeat them.
         """
-        node_id = _node_id(event)
-        member = self.members.get(node_id or "")
-        # If the board shows the member as not alive, then the event is news: the member has come back.
-        is_shown_as_absent = member is not None and member.record["state"] != NodeState.ALIVE.value
-        return event.kind == "NodeJoined" and not is_shown_as_absent and node_id in self._joined
+        node = _node_of(event)
+        joined = self._joined.get(node.get("id", ""))
+        if event.kind != "NodeJoined" or joined is None:
+            return False
+        # If the board shows the member as gone, then the event is news: the member has come back.
+        return joined.boot_id == node.get("boot_id") and not joined.was_absent
 
     def take_event(self, event: EventReport, now: float) -> None:
         """Add an event."""
-        if event.kind == "NodeJoined":
-            self._joined.add(_node_id(event))
+        node = _node_of(event)
+        node_id = node.get("id", "")
+        time = now - event.age
+        if event.kind == "NodeJoined" and node_id in self._joined:
+            self._add_loss(node_id, self._joined[node_id], time)  # Its departure was missed.
+        if event.kind in ("NodeJoined", "NodeRecovered", "NodeReplaced"):
+            self._joined[node_id] = _Joined(node.get("name", ""), node.get("boot_id"))
         elif event.kind in ("NodeFailed", "NodeLeft", "NodeReaped"):
-            self._joined.discard(_node_id(event))
-        data = {"kind": event.kind, "time": round(now - event.age, 3), "text": event.text, "node": _node_id(event)}
-        self.events.append((self._next_change(), {**data, "detail": detail_of(event)}))
+            self._joined.pop(node_id, None)
+        self._add_event(event.kind, time, node_id, node.get("name", ""), text=event.text, detail=detail_of(event))
+
+    def _add_event(
+        self, kind: str, time: float, node_id: str = "", name: str = "", *, text: str = "", detail: str = ""
+    ) -> None:
+        data = {"kind": kind, "time": round(time, 3), "node": node_id, "name": name, "text": text, "detail": detail}
+        self.events.append((self._next_change(), data))
 
     def sample(self, now: float) -> None:
-        """Add a sample of the current call rates: of all services together, and of each of the busiest services."""
+        """Add a sample of the current call rates: of all calls, of the busiest services, and of the worst methods."""
         rates_of = self.calls.of_services()
         busiest_first = sorted(rates_of, key=lambda name: (-rates_of[name].calls, name))
         rows = {name: rates_of[name].service_row() for name in busiest_first[:MOST_SERVICES]}
         total_row = None
         if busiest_first:
             total_row = sum((rates_of[name] for name in busiest_first), Rates()).row()
-        self.samples.append((self._next_change(), {"time": round(now, 1), "all": total_row, "services": rows}))
-        self._update_services()  # The tables show call rates too.
+        called = {name: rates for name, rates in self.calls.of_methods().items() if rates.calls}
+        methods = {name: called[name].service_row() for name in worst_first(called)[:MOST_SERVICES]}
+        sample = {"time": round(now, 1), "all": total_row, "services": rows, "methods": methods}
+        sample["omits_methods"] = len(methods) < len(called)  # Otherwise a method that is missing had no calls.
+        self.samples.append((self._next_change(), sample))
+        self._update_services(now)  # The tables show call rates too.
 
     def _next_change(self) -> int:
         """Count a change of the board, and return its number."""
@@ -191,10 +277,10 @@ class Board:
         return self.change
 
 
-def _node_id(event: EventReport) -> str | None:
-    """Return the id of the node that an event is about; None if it is about no single node."""
+def _node_of(event: EventReport) -> dict[str, Any]:
+    """Return the fields of the node that an event is about; nothing if it is about no single node."""
     node = event.fields.get("node")
-    return node.get("id") if isinstance(node, dict) else None
+    return node if isinstance(node, dict) else {}
 
 
 @attrs.define(eq=False)
@@ -235,4 +321,4 @@ class Reader:
         self._members = frozenset(members)
         self._seen = board.change
         # The parts that are empty or unchanged are left out.
-        return {"now": round(now, 3), **{key: value for key, value in news.items() if value}}
+        return {"now": round(now, 3), "read": board.read_at, **{key: value for key, value in news.items() if value}}

@@ -7,6 +7,8 @@ The rules of this file:
 
 * Recent activity is the difference between two readings of the same worker. If a counter has decreased, the worker has
   restarted, and the whole new value counts as the difference.
+* Old figures are never current. They are removed when their node does not answer, or has not been asked for long. Only
+  its oldest calls stay for a minute, with their age, because one of them may be the reason why the node is silent.
 * Durations are counted in a histogram, whose buckets end at ``DURATIONS``. Unlike quantiles, the histograms of many
   workers can be added.
 * A quantile is interpolated within its bucket. The total duration of the calls shows where in the bucket they lie on
@@ -16,6 +18,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from operator import add, mul
@@ -23,10 +26,11 @@ from typing import Any, NamedTuple, Self
 
 import attrs
 
-from rpcnet._builtin.admin_contract import MemberReport, MethodReport
-from rpcnet._core.calls.call_meter import DURATIONS
+from rpcnet._builtin.admin_contract import MemberReport
+from rpcnet._core.calls.call_meter import DURATIONS, MethodCalls
 from rpcnet._handlers.call_listing import CallReport
-from rpcnet.errors import Status
+from rpcnet.errors import Status, error_for_status
+from rpcnet.service import BUILTIN_PREFIX
 
 _NO_FAULT = (Status.OK, Status.CANCELLED)  # Cancelling a call is not an error.
 SERVER_ERRORS = (
@@ -38,7 +42,9 @@ SERVER_ERRORS = (
 )
 """The statuses that show a problem of a service, as in ``alerts.yml``. A healthy service also returns the others."""
 ERROR_WINDOW = 60.0
-"""Seconds for which errors are listed."""
+"""Seconds for which errors are listed, and the last calls of a node that no longer answers."""
+_CURRENT_FOR = 12.0
+"""Seconds after which the figures of a node are removed, unless it has answered again."""
 _RECENT_RUNS = 100
 """Makes the mean run time of a service a moving average, over about this many calls.
 
@@ -112,11 +118,26 @@ def rounded(value: float | None) -> float | None:
     return None if value is None else float(f"{value:.3g}")
 
 
+def service_of(method: str) -> str:
+    """Return the service in the name ``"service.method"``."""
+    return method.rpartition(".")[0] or method
+
+
+def served_in(statistics: Mapping[str, Any]) -> dict[str, MethodCalls]:
+    """Return the counters of the application's methods in a node's statistics, which are plain data."""
+    fields = attrs.fields_dict(MethodCalls)  # A node of another version may have other fields.
+    return {
+        method: MethodCalls(**{name: value for name, value in counted.items() if name in fields})
+        for method, counted in statistics.get("served", {}).items()
+        if not method.startswith(BUILTIN_PREFIX)
+    }
+
+
 class _Reading(NamedTuple):
     """The counters of one worker at one time."""
 
     at: float
-    methods: Mapping[str, MethodReport]
+    methods: Mapping[str, MethodCalls]
 
 
 @attrs.define(eq=False)
@@ -141,62 +162,70 @@ class CallBook:
     """The worker processes of each node."""
     oldest: dict[str, Sequence[CallReport]] = attrs.field(factory=dict, init=False)
     """The oldest calls of each node."""
+    last_seen: dict[str, tuple[float, Sequence[CallReport]]] = attrs.field(factory=dict, init=False)
+    """For each node that no longer answers: the time of its last answer, and the oldest calls in that answer."""
+    blocked: dict[str, Sequence[Any] | None] = attrs.field(factory=dict, init=False)
+    """``(method, seconds)`` for the handler that has lately blocked the event loop of each node, if any."""
+    now: float = attrs.field(default=0.0, init=False)
+    """The time of the latest :meth:`expire`."""
+    _answered_at: dict[str, float] = attrs.field(factory=dict, init=False)
+    _asked_at: dict[str, float] = attrs.field(factory=dict, init=False)
+    """When :meth:`next_to_ask` has last chosen each worker."""
     avoided: dict[str, Sequence[tuple[str, ...]]] = attrs.field(factory=dict, init=False)
     """The nodes that callers avoid because calls fail there, as far as each node knows: ``(name, method, reason)``.
 
     An empty name means the node itself.
     """
-    _errors: deque[tuple[float, Counter[tuple[str, int]]]] = attrs.field(factory=deque, init=False)
-    """The time of each recent reading with new errors, and the number of these errors by method and status."""
+    _errors: deque[tuple[float, Counter[tuple[str, str]]]] = attrs.field(factory=deque, init=False)
+    """The time of each recent reading with new errors, and the number of these errors by method and name."""
     _last: dict[str, _Reading] = attrs.field(factory=dict, init=False)
     """The latest reading of each worker. It is kept while the worker does not answer."""
     _rates: dict[str, dict[str, Rates]] = attrs.field(factory=dict, init=False)
-    """The rates of each worker between its last two readings, by service."""
+    """The rates of each worker between its last two readings, by method."""
 
-    def take(self, node_id: str, counted: Mapping[str, MethodReport], now: float) -> None:
+    def take(self, node_id: str, counted: Mapping[str, MethodCalls], now: float) -> None:
         """Store a reading of a worker's counters, by method, and compute its rates since the previous reading."""
         previous = self._last.get(node_id)
         self._last[node_id] = _Reading(now, counted)
-        # The name of a method is "service.method".
         for name, method in counted.items():
-            self._take_runs(name.rpartition(".")[0], method, None if previous is None else previous.methods.get(name))
+            self._take_runs(service_of(name), method, None if previous is None else previous.methods.get(name))
         if previous is None or now <= previous.at:
             return  # A rate needs two readings at different times.
-        # Divide the new calls of each method by the elapsed time, and add the rates up by service.
         seconds = now - previous.at
-        services: dict[str, Rates] = {}
-        errors = Counter[tuple[str, int]]()
+        rates: dict[str, Rates] = {}
+        errors = Counter[tuple[str, str]]()
         for name, method in counted.items():
-            service = name.rpartition(".")[0] or name
             durations, position, faults = _difference(previous.methods.get(name), method)
             per_second = tuple([calls / seconds for calls in durations])
             # All buckets get the same mean position, because a worker only reports one total duration for a method.
             positions = tuple([calls * position for calls in per_second])
-            server_errors = sum(faults[status] for status in SERVER_ERRORS)
-            rates = Rates(per_second, faults.total() / seconds, positions, server_errors / seconds)
-            services[service] = services.get(service, Rates()) + rates
-            errors.update({(name, status): calls for status, calls in faults.items()})
-        self._rates[node_id] = services
+            server_errors = sum(calls for (status, _), calls in faults.items() if status in SERVER_ERRORS)
+            rates[name] = Rates(per_second, faults.total() / seconds, positions, server_errors / seconds)
+            errors.update({(name, error): calls for (_, error), calls in faults.items()})
+        self._rates[node_id] = rates
         if errors:
             self._errors.append((now, errors))
 
-    def _take_runs(self, service: str, counted: MethodReport, last: MethodReport | None) -> None:
+    def _take_runs(self, service: str, counted: MethodCalls, last: MethodCalls | None) -> None:
         """Add the calls that one method has run since its last reading to the mean run time of its service.
 
         A *run* is a call whose handler has started. Its run time excludes the time that the call has waited.
         """
-        runs = counted.runs
+        runs = sum(counted.runs)
         seconds = counted.run_seconds
-        if last is not None and last.runs <= runs and last.run_seconds <= seconds:  # The worker has not restarted.
-            runs -= last.runs
+        if last is not None and sum(last.runs) <= runs and last.run_seconds <= seconds:  # The worker has not restarted.
+            runs -= sum(last.runs)
             seconds -= last.run_seconds
         if runs:
             weight, mean = self.run_times.get(service, (0, 0.0))
             new_mean = (weight * mean + seconds) / (weight + runs)
             self.run_times[service] = (min(weight + runs, _RECENT_RUNS), new_mean)
 
-    def take_statistics(self, node_id: str, statistics: Mapping[str, Any]) -> None:
+    def take_statistics(self, node_id: str, statistics: Mapping[str, Any], now: float) -> None:
         """Store the calls, slots and worker processes from a node's statistics."""
+        self._answered_at[node_id] = now
+        self.last_seen.pop(node_id, None)
+        self.blocked[node_id] = statistics.get("blocked_by")
         client = statistics.get("client", {})
         # Calls wait in two places: in the node's server (`statistics`), and in its client, for a worker to become free.
         # The client reports some of its waiting calls to a worker, which counts them too. Subtract these calls, so that
@@ -211,27 +240,41 @@ class CallBook:
         avoided_by_callers = [("", *entry) for entry in statistics.get("avoided", ())]
         self.avoided[node_id] = [*avoided_by_callers, *map(tuple, client.get("avoided", ()))]
 
+    def next_to_ask(self, workers: Sequence[str], most: int, now: float) -> list[str]:
+        """Return the workers that have not been asked for the longest time, so that all workers get their turn."""
+        chosen = sorted(workers, key=lambda node_id: self._asked_at.get(node_id, -math.inf))[:most]
+        self._asked_at.update(dict.fromkeys(chosen, now))
+        return chosen
+
     def miss(self, node_id: str) -> None:
         """Remove the figures of a worker that did not answer, but keep its counters for the next difference."""
-        for figures in (self._rates, self.waiting, self.running, self.slots, self.processes, self.oldest, self.avoided):
-            figures.pop(node_id, None)
-        self.method_slots.pop(node_id, None)
+        answered_at = self._answered_at.pop(node_id, None)
+        if answered_at is not None and self.oldest.get(node_id):
+            self.last_seen[node_id] = (answered_at, self.oldest[node_id])
+        for counts in (self._rates, self.waiting, self.running, self.slots, self.method_slots):
+            counts.pop(node_id, None)
+        for lists in (self.processes, self.oldest, self.avoided, self.blocked):
+            lists.pop(node_id, None)
 
     def forget_all_but(self, node_ids: Iterable[str]) -> None:
         """Remove the workers that are no longer queried."""
-        kept = set(node_ids)
-        for gone in [node_id for node_id in (*self._last, *self.waiting) if node_id not in kept]:
+        for gone in {*self._last, *self._answered_at, *self._asked_at}.difference(node_ids):
             self._last.pop(gone, None)
+            self._asked_at.pop(gone, None)
             self.miss(gone)
 
-    def forget_old_errors(self, now: float) -> None:
-        """Remove the errors that are older than ``ERROR_WINDOW``."""
+    def expire(self, now: float) -> None:
+        """Remove the figures, the errors and the calls that are too old to be shown."""
+        self.now = now
+        for node_id in [node_id for node_id, at in self._answered_at.items() if at < now - _CURRENT_FOR]:
+            self.miss(node_id)
         while self._errors and self._errors[0][0] <= now - ERROR_WINDOW:
             self._errors.popleft()
+        self.last_seen = {node_id: seen for node_id, seen in self.last_seen.items() if seen[0] > now - ERROR_WINDOW}
 
-    def recent_errors(self) -> Counter[tuple[str, int]]:
-        """Return the number of recently failed calls by method and status. Workers that have gone since count too."""
-        total = Counter[tuple[str, int]]()
+    def recent_errors(self) -> Counter[tuple[str, str]]:
+        """Return the number of recently failed calls by method and error. Workers that have gone since count too."""
+        total = Counter[tuple[str, str]]()
         for _, errors in self._errors:
             total.update(errors)
         return total
@@ -250,28 +293,36 @@ class CallBook:
 
     def of_worker(self, node_id: str) -> Rates | None:
         """Return the rates of all calls of one worker; None if they are unknown."""
-        services = self._rates.get(node_id)
-        return None if services is None else sum(services.values(), Rates())
+        methods = self._rates.get(node_id)
+        return None if methods is None else sum(methods.values(), Rates())
+
+    def of_methods(self) -> dict[str, Rates]:
+        """Return the rates of each method, over all workers."""
+        return _added(pair for methods in self._rates.values() for pair in methods.items())
 
     def of_services(self) -> dict[str, Rates]:
         """Return the rates of each service, over all workers."""
-        services: dict[str, Rates] = {}
-        for worker in self._rates.values():
-            for name, rates in worker.items():
-                services[name] = services.get(name, Rates()) + rates
-        return services
+        return _added((service_of(method), rates) for method, rates in self.of_methods().items())
 
 
-def _difference(last: MethodReport | None, counted: MethodReport) -> tuple[list[int], float, Counter[int]]:
+def _added(named_rates: Iterable[tuple[str, Rates]]) -> dict[str, Rates]:
+    """Add up the rates that have the same name."""
+    totals: dict[str, Rates] = {}
+    for name, rates in named_rates:
+        totals[name] = totals[name] + rates if name in totals else rates
+    return totals
+
+
+def _difference(last: MethodCalls | None, counted: MethodCalls) -> tuple[list[int], float, Counter[tuple[int, str]]]:
     """Compare two readings of the counters of one method.
 
     Returns:
         The new calls in each bucket; their mean position within their buckets, from 0 to 1; and the number of new
-        errors by status.
+        errors by status and name.
     """
     if last is None or sum(counted.durations) < sum(last.durations):  # The method is new, or the worker has restarted.
-        last = MethodReport({}, [0] * len(counted.durations))
-    durations = [max(0, now - then) for now, then in zip(_durations(counted), _durations(last), strict=True)]
+        last = MethodCalls({}, (0,) * len(counted.durations), 0.0)
+    durations = [max(0, now - then) for now, then in zip(counted.durations, last.durations, strict=True)]
     # `least` is the total time if each call were at the start of its bucket, and `most` if each were at the end. Where
     # the real total lies between them is the mean position. For two calls between 10 and 25 ms, the range is 20 to
     # 50 ms, so a real total of 26 ms gives 0.2. If the real total is outside the range, the middle is assumed.
@@ -283,16 +334,13 @@ def _difference(last: MethodReport | None, counted: MethodReport) -> tuple[list[
     return durations, position, _faults(counted) - _faults(last)
 
 
-def _durations(counted: MethodReport) -> list[int]:
-    """Return the number of calls in each bucket of this file's histogram, which reaches up to hours.
-
-    A report has these numbers in two lists. ``counted.durations`` has the buckets up to 30 seconds, followed by one
-    total of all longer calls. ``counted.longer`` divides that total into buckets, and so replaces it here.
-    """
-    known = [*counted.durations[:-1], *counted.longer] if counted.longer else counted.durations
-    return known + [0] * (len(DURATIONS) + 1 - len(known))
-
-
-def _faults(counted: MethodReport) -> Counter[int]:
-    """Return the number of failed calls by status."""
-    return Counter({status: count for status, count in counted.statuses.items() if status not in _NO_FAULT})
+def _faults(counted: MethodCalls) -> Counter[tuple[int, str]]:
+    """Return the number of failed calls by their status and the name of their error."""
+    faults = Counter[tuple[int, str]]()
+    for status, calls in counted.statuses.items():
+        if status in _NO_FAULT:
+            continue
+        declared = counted.declared.get(status, {})
+        faults.update({(status, name): count for name, count in declared.items()})
+        faults[status, type(error_for_status(status, "")).__name__] += calls - sum(declared.values())
+    return faults

@@ -1,4 +1,4 @@
-"""Computes the tables at the top of the dashboard: services, recent errors, avoided nodes, pools and the oldest calls.
+"""Computes the tables at the top of the dashboard: services, methods, errors, pools, the oldest calls and so on.
 
 A *worker* is a member that has services. A *pool* is a group of worker processes of one member. Callers *avoid* a node
 on which their calls keep failing. The ``CallBook`` has the latest numbers from each node that has answered.
@@ -8,7 +8,7 @@ The rows are plain dictionaries, which the page receives as JSON. A value of Non
 The rules of this file:
 
 * The list of services comes from membership, and not from the calls. So a service has a row even if it has no calls, or
-  no live node. A service that no node has also gets a row if calls wait for it.
+  no live node. A service that no node has also gets a row if calls wait for it, or if it was served lately.
 * Each table has a limited number of rows. If rows must be left out, the rows that show a problem are kept.
 """
 
@@ -24,41 +24,68 @@ from rpcnet._builtin.admin_contract import MemberReport
 from rpcnet._core.balancing.ejections import Reason
 from rpcnet._core.balancing.failing import failing_in
 from rpcnet._core.registry.readiness import is_ready
-from rpcnet.errors import error_for_status
+from rpcnet._handlers.call_listing import first_of_each
 from rpcnet.events import NodeState
 
-from .figures import CallBook, Rates, rounded
+from .figures import CallBook, Rates, rounded, service_of
 
 MOST_ROWS = 100
-"""The most rows in the table of services, and in the table of pools."""
+"""The most rows in the tables of services, of methods and of pools."""
 MOST_ERRORS = 8
 """The most rows in the table of errors, which has the most frequent first, and in the table of avoided nodes."""
 MOST_CALLS = 10
 """The most rows in the table of the oldest calls."""
+_LONG_BLOCK = 1.0
+"""Seconds for which a handler must have blocked its event loop to be named."""
 _ERROR_RATE = 3
 """The position of the errors per second in ``Rates.service_row()``."""
 
 _Row = dict[str, Any]
 
 
-def summarize(members: Iterable[MemberReport], calls: CallBook) -> dict[str, Any]:
-    """Return all tables. The result also says how many workers are alive, and how many of them have answered."""
-    workers = [member for member in members if member.services and member.state is not NodeState.LEFT]
+def summarize(members: Iterable[MemberReport], calls: CallBook, expected: Iterable[str] = ()) -> dict[str, Any]:
+    """Return all tables. The result also says how many workers are alive, and how many of them have answered.
+
+    Args:
+        members: all members.
+        calls: the figures of the nodes that have answered.
+        expected: services that get a row even if no member has them.
+    """
+    present = [member for member in members if member.state is not NodeState.LEFT]
+    workers = [member for member in present if member.services]
     alive = [worker for worker in workers if worker.state is NodeState.ALIVE]
-    services = _services(workers, calls)
+    services = _services(workers, calls, expected)
+    methods = calls.of_methods()
     return {
         "rows": _bounded(services, [_has_problem(row) for row in services]),
         "count": len(services),
+        "methods": [
+            {"name": name, "service": service_of(name), "figures": methods[name].service_row()}
+            for name in sorted(worst_first(methods)[:MOST_ROWS])
+        ],
+        "method_count": len(methods),
         "errors": [
-            {"method": method, "error": type(error_for_status(status, "")).__name__, "calls": count}
-            for (method, status), count in calls.recent_errors().most_common(MOST_ERRORS)
+            {"method": method, "error": error, "calls": count}
+            for (method, error), count in calls.recent_errors().most_common(MOST_ERRORS)
         ],
         "avoided": _avoided(alive, calls),
         "pools": _pools([calls.processes[worker.id] for worker in alive if worker.id in calls.processes]),
-        "oldest": _oldest(alive, calls),
+        "oldest": _oldest(present, calls),  # A node that drains has calls, but no services.
+        "blocked": _blocked(present, calls),
         "workers": len(alive),
         "answered": sum(worker.id in calls.waiting for worker in alive),  # Each node that has answered has an entry.
     }
+
+
+def worst_first(methods: Mapping[str, Rates]) -> list[str]:
+    """Return the names of methods: first those that fail, then the slowest, and last those without calls."""
+
+    def badness(name: str) -> tuple[float, float]:
+        rates = methods[name]
+        failing_share = rates.server_errors / rates.calls if rates.calls else 0.0
+        return failing_share, rates.quantile(0.99) or 0.0
+
+    return sorted(methods, key=badness, reverse=True)
 
 
 def _has_problem(service: _Row) -> bool:
@@ -67,11 +94,11 @@ def _has_problem(service: _Row) -> bool:
     return not service["ready"] or bool(figures and figures[_ERROR_RATE])
 
 
-def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
+def _services(workers: Sequence[MemberReport], calls: CallBook, expected: Iterable[str]) -> list[_Row]:
     """Return one row for each service, sorted by name."""
     waiting = sum(map(Counter, calls.waiting.values()), Counter[str]())  # By service, over all nodes.
     # The workers of each service. A service for which calls wait is included even if it has none.
-    by_service = defaultdict[str, list[MemberReport]](list, {service: [] for service in waiting})
+    by_service = defaultdict[str, list[MemberReport]](list, {service: [] for service in (*waiting, *expected)})
     for worker in workers:
         for service in worker.services:
             by_service[service].append(worker)
@@ -80,9 +107,11 @@ def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
     for service, nodes in sorted(by_service.items()):
         alive = [node for node in nodes if node.state is NodeState.ALIVE]
         running, slots = _usage(calls, alive, service)
-        _, run_time = calls.run_times.get(service, (0, None))  # The moving average of a call's duration, in seconds.
         is_measured = any(calls.has_rates(node.id) for node in alive)
         has_answered = any(node.id in calls.waiting for node in alive)
+        run_time = None  # The moving average of a call's duration, in seconds.
+        if has_answered and service in calls.run_times:
+            _, run_time = calls.run_times[service]
         # A node cannot measure how long calls wait at their callers. So the wait is estimated with Little's law: the
         # number of waiting calls, divided by the throughput `running / run_time`.
         wait_time = waiting[service] * run_time / running if run_time and running else None
@@ -113,7 +142,7 @@ def _usage(calls: CallBook, nodes: Sequence[MemberReport], service: str) -> tupl
     slots = Counter[str]()
     for node in nodes:
         for method, (n_running, n_slots) in calls.method_slots.get(node.id, {}).items():
-            if method.rpartition(".")[0] == service and n_slots:
+            if service_of(method) == service and n_slots:
                 running[method] += n_running
                 slots[method] += n_slots
     # With at most one such method, or none running, use the numbers that the nodes report for the whole service.
@@ -161,12 +190,31 @@ def _pools(nodes: Iterable[Sequence[Mapping[str, Any]]]) -> list[_Row]:
     return _bounded(rows, [row["ready"] < row["processes"] for row in rows])
 
 
-def _oldest(workers: Iterable[MemberReport], calls: CallBook) -> list[_Row]:
-    """Return the oldest calls on all workers, the oldest first."""
-    rows = [
-        {"node": worker.name, **attrs.asdict(call)} for worker in workers for call in calls.oldest.get(worker.id, ())
-    ]
-    return sorted(rows, key=lambda row: -row["age"])[:MOST_CALLS]
+def _oldest(members: Iterable[MemberReport], calls: CallBook) -> list[_Row]:
+    """Return the oldest calls of each method, the oldest first.
+
+    If a node no longer answers, its last known calls have ``unseen``: the seconds since they were reported.
+    """
+    rows: list[_Row] = []
+    for member in members:
+        listed = () if member.state is NodeState.FAILED else calls.oldest.get(member.id, ())
+        unseen = None
+        if member.id in calls.last_seen:
+            seen_at, listed = calls.last_seen[member.id]
+            unseen = round(calls.now - seen_at)
+        rows += [{"node": member.name, "unseen": unseen, **attrs.asdict(call)} for call in listed]
+    rows.sort(key=lambda row: -row["age"])
+    return first_of_each(rows, MOST_CALLS, lambda row: row["method"])
+
+
+def _blocked(members: Iterable[MemberReport], calls: CallBook) -> list[_Row]:
+    """Return a row for each node whose event loop a method has lately blocked for long, the longest first."""
+    rows: list[_Row] = []
+    for member in members:
+        method, seconds = calls.blocked.get(member.id) or ("", 0.0)
+        if seconds >= _LONG_BLOCK:
+            rows.append({"id": member.id, "node": member.name, "method": method, "seconds": rounded(seconds)})
+    return sorted(rows, key=lambda row: -row["seconds"])[:MOST_ERRORS]
 
 
 def _bounded(rows: Sequence[_Row], has_problem: Sequence[bool]) -> list[_Row]:

@@ -6,10 +6,10 @@ the cluster's events, one polls the list of members, and one polls the *workers*
 The rules of this file:
 
 * One node provides the members, their states and the events. Call rates, waiting calls and worker processes come from
-  the workers themselves, up to a maximum number of workers.
+  the workers themselves, up to a maximum number of workers. If there are many, they take turns.
 * While no page is open, the nodes are still polled, but rarely, so that a new page can show some history.
 * Polling must stay cheap in a large cluster. So a slow poll of the members is followed by a long pause.
-* If a node does not answer, the dashboard shows that and continues.
+* If a node does not answer, the dashboard shows that, removes the node's figures, and continues.
 """
 
 from __future__ import annotations
@@ -24,17 +24,19 @@ import trio
 from rpcnet._builtin.admin_contract import Admin
 from rpcnet._handlers.call_listing import CallReport
 from rpcnet._net.environment import current_environment
-from rpcnet.errors import RpcNetError
+from rpcnet.errors import InvalidArgument, RpcNetError
 from rpcnet.events import NodeState
 
 from .board import Board
-from .figures import CallBook
+from .figures import CallBook, served_in
 from .services import MOST_CALLS
 
-MOST_WORKERS = 64
+MOST_WORKERS = 128
 """The number of workers that are asked for their call rates; if there are more, the first ones by name."""
+_WORKERS_PER_POLL = 64
+"""The number of these workers that one poll asks while a page is open."""
 MOST_OTHERS = 16
-"""The number of nodes without services that are asked. Calls may wait there for a worker to appear."""
+"""The number of nodes without services that are asked. They may drain, or have calls that wait for a worker."""
 
 # Seconds between two polls: of the members, of the workers, and of both while no page is open.
 _MEMBERS_INTERVAL = 1.0
@@ -50,6 +52,8 @@ _AT_ONCE = 16
 """How many workers are asked concurrently."""
 _OLD = 1.0
 """Seconds after which a call is listed. A younger call would have ended before anyone has read its row."""
+_MOST_CALLS_OF_OLD_NODE = 100
+"""A node of 0.12.0 cannot choose the oldest calls of each method, so the dashboard chooses them from a longer list."""
 
 log = logging.getLogger("rpcnet.dashboard")
 
@@ -81,6 +85,8 @@ class Watcher:
         """Wakes the pages."""
         self._happened = trio.Event()
         """Set by a cluster event, so that the members are polled early. Each poll begins with a new event."""
+        self._listening = trio.CancelScope()
+        """Ends the current stream of events."""
 
     @contextmanager
     def viewer(self) -> Iterator[None]:
@@ -112,7 +118,8 @@ class Watcher:
     async def _listen(self) -> None:
         """Add the cluster's events to the board. If the stream ends or fails, open another."""
         while True:
-            with _logged_failures("tells no events"):
+            self._listening = trio.CancelScope()
+            with _logged_failures("tells no events"), self._listening:
                 async with self.source.here().events() as events:
                     async for event in events:
                         # Each new stream begins with a `NodeJoined` for every member, which must not be shown twice.
@@ -128,9 +135,10 @@ class Watcher:
         while True:
             self._happened = trio.Event()
             begun = trio.current_time()
+            self.board.calls.expire(begun)  # A poll of many silent workers takes longer than their figures are valid.
             problem = await self._read_members()
             if problem is not None:
-                self.board.take_cluster({**self.board.cluster, "problem": problem})
+                self.board.lose_contact(problem, _time_of_day())
             self._wake_pages()
             previous_duration = duration
             duration = trio.current_time() - begun
@@ -161,7 +169,10 @@ class Watcher:
                 async with here.members() as members:
                     reports = [member async for member in members]
         except (RpcNetError, trio.TooSlowError) as error:
-            return str(error) or "it does not answer"
+            return str(error) or f"no answer within {_TIMEOUT:g} s"
+        is_same_node = self.board.cluster.get("here", report.id) == report.id
+        if not is_same_node or self.board.cluster.get("problem") is not None:
+            self._listening.cancel()  # The stream of events may still wait for a node that is gone.
         self.board.take_members(reports, _time_of_day())
         self.board.take_cluster(
             {
@@ -177,10 +188,12 @@ class Watcher:
 
     async def _poll_workers(self) -> None:
         """Ask the nodes about their calls at intervals, and add a point to the charts each time."""
+        while self.board.read_at is None:
+            await self.wait_changed()
         while True:
             workers = self._alive(has_services=True)[:MOST_WORKERS]
             others = self._alive(has_services=False)
-            await ask_workers(self.source.admin_of, workers, self.board.calls, others, lists_calls=self._viewers > 0)
+            await ask_workers(self.source.admin_of, workers, self.board.calls, others, is_viewed=self._viewers > 0)
             self.board.sample(_time_of_day())
             self._wake_pages()
             await self._pause(_CALLS_INTERVAL, trio.sleep_forever)  # No event makes this poll come early.
@@ -200,7 +213,7 @@ async def ask_workers(
     calls: CallBook,
     others: Sequence[str] = (),
     *,
-    lists_calls: bool = False,
+    is_viewed: bool = False,
 ) -> None:
     """Ask nodes for their counters and statistics, and store them. The figures of all other nodes are removed.
 
@@ -209,32 +222,43 @@ async def ask_workers(
         asked: the ids of the workers.
         calls: stores the counters.
         others: the ids of the nodes without services.
-        lists_calls: whether to ask for the oldest calls too.
+        is_viewed: whether a page is open. The nodes then list their oldest calls too, and the workers take turns,
+            because the polls are frequent.
     """
-    nodes = [*asked, *others[:MOST_OTHERS]]
-    calls.forget_all_but(nodes)
-    calls.forget_old_errors(trio.current_time())
+    # A node that drains has withdrawn its services, but its calls are of interest.
+    others = sorted(others, key=lambda node_id: not calls.has_rates(node_id))[:MOST_OTHERS]
+    now = trio.current_time()
+    calls.forget_all_but([*asked, *others])
+    calls.expire(now)
+    workers = calls.next_to_ask(asked, _WORKERS_PER_POLL, now) if is_viewed else asked
     limiter = trio.CapacityLimiter(_AT_ONCE)
 
     async def ask(node_id: str) -> None:
         async with limiter:
             with _logged_failures(f"{node_id} does not tell its calls"), trio.move_on_after(_TIMEOUT):
                 admin = admin_of(node_id)
-                if node_id in asked:  # Only workers serve calls. The other nodes are only asked for their statistics.
-                    calls.take(node_id, await admin.served(), trio.current_time())
                 report = await admin.info()
-                calls.take_statistics(node_id, report.statistics)
-                calls.oldest[node_id] = await _oldest_calls(admin) if lists_calls and report.active_calls else []
+                served = served_in(report.statistics)
+                if node_id in asked or served:
+                    calls.take(node_id, served, trio.current_time())
+                calls.take_statistics(node_id, report.statistics, trio.current_time())
+                if node_id in asked and not report.statistics.get("served"):
+                    await admin.served()  # This makes the worker count its calls.
+                calls.oldest[node_id] = await _oldest_calls(admin) if is_viewed and report.active_calls else []
                 return
             calls.miss(node_id)  # This is only reached after an error or a timeout.
 
     async with trio.open_nursery() as nursery:
-        for node_id in nodes:
+        for node_id in (*workers, *others):
             nursery.start_soon(ask, node_id)
 
 
 async def _oldest_calls(admin: Admin) -> list[CallReport]:
-    return (await admin.calls(_OLD, MOST_CALLS)).calls
+    try:
+        listing = await admin.calls(_OLD, MOST_CALLS, each_method=True)
+    except InvalidArgument:
+        listing = await admin.calls(_OLD, _MOST_CALLS_OF_OLD_NODE)
+    return listing.calls
 
 
 @contextmanager

@@ -13,13 +13,13 @@ The rules of this file:
 
 from __future__ import annotations
 
-import heapq
 import math
 import os
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from threading import get_ident
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import attrs
 import trio
@@ -41,6 +41,7 @@ PROCESS_TIMEOUT = 2.0
 """Seconds for which the node waits for its worker processes."""
 _Detail = tuple[str, list[list[str]]]
 """The state and the stacks of a call."""
+T = TypeVar("T")
 
 
 @attrs.frozen
@@ -123,12 +124,14 @@ async def list_calls(
     older_than: float,
     limit: int,
     stacks: bool,
+    each_method: bool = False,
 ) -> CallListing:
     """Return the oldest calls of a node, without those of built-in services. A checkpoint."""
     now = trio.current_time()
     # An arrival is the time at which a call arrived, the call, and its handler.
     matching = [arrival for arrival in _arrivals(table, queued, now) if now - arrival[0] >= older_than]
-    oldest = heapq.nsmallest(limit, matching, key=lambda arrival: arrival[0])
+    matching.sort(key=lambda arrival: arrival[0])
+    oldest = first_of_each(matching, limit, lambda arrival: arrival[1].number) if each_method else matching[:limit]
     details = LocalCalls(table, queued).details([call for _, call, _ in oldest], stacks=stacks)
     reports: dict[IncomingCall, CallReport] = {}
     for (arrived_at, call, handler), (state, call_stacks) in zip(oldest, details, strict=True):
@@ -153,6 +156,18 @@ async def list_calls(
     # Only the listed calls were checked. A matching call above the limit still counts, even if it has ended too.
     n_ended = len(oldest) - len(reports)
     return CallListing(list(_finished(reports)), len(matching) - n_ended)
+
+
+def first_of_each(items: Sequence[T], limit: int, group_of: Callable[[T], object]) -> list[T]:
+    """Return at most ``limit`` items, in their order. Each group gets one item before any group gets a second."""
+    seen = Counter[object]()
+    ranks = []
+    for position, item in enumerate(items):
+        group = group_of(item)
+        ranks.append((seen[group], position))
+        seen[group] += 1
+    chosen = sorted(position for _, position in sorted(ranks)[:limit])
+    return [items[position] for position in chosen]
 
 
 def _arrivals(

@@ -154,7 +154,12 @@ class RpcServerTask:
         self._table.moved_keys.review()
 
     def _report_stall(self, seconds: float, handler: str) -> None:
-        self._bus.publish(Stalled(seconds, handler, at=trio.current_time()))
+        """Tell the failure detector of a handler that has blocked the loop, and keep the worst for the statistics."""
+        stall = Stalled(seconds, handler, at=trio.current_time())
+        _, longest = longest_block(self._bus) or ("", 0.0)
+        if seconds > longest:
+            self._bus.post(stall)
+        self._bus.publish(stall)
 
     def _take(self, event: ClusterEvent) -> None:
         """Close the connections to the node that an event is about, or look for keys that have moved.
@@ -254,3 +259,11 @@ class RpcServerTask:
                 reason = f"no connection: {self._endpoint.redialling.error(key)}"
                 # `_report_peers` has just set `_heard_until` to the current time.
                 self._bus.publish(PeerUnreachable(ids[name], reason, at=self._heard_until))
+
+
+def longest_block(bus: Bus) -> tuple[str, float] | None:
+    """Return the method that has blocked the event loop longest in the last minute, and for how many seconds."""
+    stall = bus.latest(Stalled)
+    if stall is None or stall.handler is None or stall.at < trio.current_time() - 60:
+        return None
+    return stall.handler, stall.seconds

@@ -116,12 +116,13 @@ class Question:
     def seeds_beside(self, address: str) -> Sequence[str]:
         """Return the seeds with which a command can open a second client, which reaches the whole cluster.
 
-        If the command uses a relay, that relay is the seed. Otherwise the seed is ``address``, the address of the node
-        that the command has already asked.
+        If the command uses a relay, that relay is the seed. Otherwise the first seed is ``address``, the address of the
+        node that the command has already asked. The command's own seeds follow, because that node may go away.
         """
         if self.node is not None and self._node_is_address:
             return [self.node if is_relay(self.node) else address]
-        return [seed for seed in split_seeds(self.seeds) if is_relay(seed)] or [address]
+        seeds = split_seeds(self.seeds)
+        return [seed for seed in seeds if is_relay(seed)] or list(dict.fromkeys([address, *seeds]))
 
     def _with_relay_as_seed(self) -> Question:
         """Return these options, with a relay moved from ``--node`` to ``--seed``."""

@@ -5,7 +5,9 @@ The command runs the web server of ``_dashboard/`` itself, and gets the data fro
 
 from __future__ import annotations
 
+import math
 import signal
+from collections.abc import Iterable, Sequence
 from typing import Annotated
 
 import trio
@@ -13,6 +15,7 @@ import typer
 
 import rpcnet
 from rpcnet._dashboard import ClusterSource, dashboard_task
+from rpcnet._net.addresses import is_relay
 
 from ._asking import Question, StubMaker, asking
 from ._outcomes import one_line
@@ -20,6 +23,31 @@ from ._running import started_in_background
 from ._unused import warn_of_other_variables
 
 __all__ = ["dashboard"]
+
+_MOST_KNOWN = 4096
+_SEEDS_AT_ONCE = 64
+"""How many addresses a source of seeds may return."""
+
+
+class _KnownMembers:
+    """A source of seeds: the addresses of the latest members, including those that have left or were forgotten."""
+
+    def __init__(self) -> None:
+        self._addresses: dict[str, None] = {}
+        self._turn = 0
+
+    def add(self, nodes: Iterable[rpcnet.NodeInfo]) -> None:
+        for node in nodes:
+            self._addresses.pop(node.address, None)  # The latest addresses are at the end, and are kept.
+            self._addresses[node.address] = None
+        self._addresses = dict.fromkeys(list(self._addresses)[-_MOST_KNOWN:])
+
+    async def addresses(self) -> list[str]:
+        """Return the addresses. If there are too many, each call returns another part of them."""
+        known = list(self._addresses)
+        self._turn += 1
+        parts = max(1, math.ceil(len(known) / _SEEDS_AT_ONCE))
+        return known[self._turn % parts :: parts]
 
 
 @asking
@@ -40,13 +68,18 @@ def dashboard(
 
     async def ask(stub_of: StubMaker) -> None:
         asked = await stub_of(rpcnet.Admin).info()
-        async with rpcnet.connect_cluster(question.seeds_beside(asked.address), security=question.security) as client:
+        known = _KnownMembers()
+        given = question.seeds_beside(asked.address)
+        # Behind a relay, the members cannot be dialled directly.
+        seeds: Sequence[str | rpcnet.SeedSource] = given if any(map(is_relay, given)) else [*given, known]
+        async with rpcnet.connect_cluster(seeds, security=question.security) as client:
 
             def admin_of(node_id: str) -> rpcnet.Admin:
                 return client.stub(rpcnet.Admin, node=node_id)
 
             def here() -> rpcnet.Admin:
                 """Return the node whose view is shown: the asked node, or another live node if that one is gone."""
+                known.add(client.registry.nodes())
                 alive = client.registry.alive()
                 is_gone = alive and all(node.id != asked.id for node in alive)
                 return admin_of(alive[0].id if is_gone else asked.id)

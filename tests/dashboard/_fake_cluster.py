@@ -11,7 +11,7 @@ import trio
 
 from rpcnet import CallListing, CallReport, ClusterHealth, NodeState, PartitionStatus
 from rpcnet._builtin.admin_contract import Admin, EventReport, MemberReport, MethodReport, NodeReport
-from rpcnet._core.calls.call_meter import DURATIONS
+from rpcnet._core.calls.call_meter import DURATIONS, MethodCalls
 from rpcnet._dashboard import ClusterSource
 from rpcnet._version import __version__
 from rpcnet.service import rpc
@@ -27,7 +27,7 @@ class World:
         self.rng = rng
         self.members: dict[str, MemberReport] = {}
         self.partition = PartitionStatus.WHOLE
-        self.counted: dict[str, dict[str, MethodReport]] = {}
+        self.counted: dict[str, dict[str, MethodCalls]] = {}
         self.busy: dict[str, float] = {}
         self.statistics: dict[str, dict[str, object]] = {"newcomer": {"processes": PROCESSES}}
         self.calls: dict[str, list[CallReport]] = {}
@@ -79,7 +79,8 @@ class World:
         self.tell(kind, node_id, f"{kind} {name}{words}")
 
     def tell(self, kind: str, node_id: str | None, text: str) -> None:
-        event = EventReport(kind, 0.0, text, {"node": {"id": node_id}} if node_id else {})
+        fields = {"node": {"id": node_id, "name": self.members[node_id].name}} if node_id else {}
+        event = EventReport(kind, 0.0, text, fields)
         self.past.append((trio.current_time(), event))
         for reader in self.readers:
             reader.send_nowait(event)
@@ -100,15 +101,15 @@ class World:
         """Let a member count ten failed calls."""
         methods = self.counted.setdefault(self.id_of(name), {})
         calls = 10 + (methods[method].statuses[status] if method in methods else 0)
-        methods[method] = MethodReport({status: calls}, [calls] + [0] * len(DURATIONS))
+        methods[method] = MethodCalls({status: calls}, (calls, *[0] * len(DURATIONS)), 0.0)
 
     def hold_call(self, name: str, method: str, age: float) -> None:
         calls, node_id = self.calls.setdefault(name, []), self.id_of(name)
         calls.append(CallReport(method, "<b>web</b>", "running", age, 60 - age, 4242, 0, f"{name}-{len(calls)}", []))
         self.members[node_id] = attrs.evolve(self.members[node_id], load=len(calls))
 
-    def _count(self, methods: dict[str, MethodReport], method: str, calls: int) -> None:
-        known = methods.setdefault(method, MethodReport({}, [0] * (len(DURATIONS) + 1)))
+    def _count(self, methods: dict[str, MethodCalls], method: str, calls: int) -> None:
+        known = methods.setdefault(method, MethodCalls({}, (0,) * (len(DURATIONS) + 1), 0.0))
         durations, statuses = list(known.durations), dict(known.statuses)
         middle = 2 + SERVICES.index(method.partition(".")[0])
         for _ in range(calls):
@@ -116,7 +117,7 @@ class World:
             durations[place] += 1
             status = 14 if self.rng.random() < 0.004 else 0
             statuses[status] = statuses.get(status, 0) + 1
-        methods[method] = MethodReport(statuses, durations)
+        methods[method] = MethodCalls(statuses, tuple(durations), 0.0)
 
 
 PROCESSES = [
@@ -163,6 +164,7 @@ class WorldAdmin(Admin):
                 "gossip_queue": 0,
                 "restarts": {"membership": 0},
                 "port": {"datagrams_received": 104_233},
+                "served": {name: attrs.asdict(calls) for name, calls in self._world.counted.get(self._id, {}).items()},
                 **self._world.statistics.get(here.name, {}),
             },
         )
@@ -173,14 +175,16 @@ class WorldAdmin(Admin):
             yield attrs.evolve(member, age=trio.current_time() - member.age)
 
     @rpc(idempotent=True)
-    async def calls(self, older_than: float = 0.0, limit: int = 100, stacks: bool = False) -> CallListing:
+    async def calls(
+        self, older_than: float = 0.0, limit: int = 100, stacks: bool = False, *, each_method: bool = False
+    ) -> CallListing:
         assert not stacks
         calls = self._world.calls.get(self._world.members[self._id].name, [])
         return CallListing(calls, len(calls))
 
     @rpc(idempotent=True)
     async def served(self) -> dict[str, MethodReport]:
-        return dict(self._world.counted.get(self._id, {}))
+        return {}  # The dashboard only calls this to start the counting.
 
     @rpc(idempotent=True)
     async def events(self) -> AsyncIterator[EventReport]:

@@ -6,9 +6,9 @@ import attrs
 import pytest
 
 from rpcnet import NodeState, Status
-from rpcnet._builtin.admin_contract import EventReport, MemberReport, MethodReport
-from rpcnet._core.calls.call_meter import DURATIONS
-from rpcnet._dashboard.board import MOST_EVENTS, MOST_SERVICES, Board, Reader
+from rpcnet._builtin.admin_contract import EventReport, MemberReport
+from rpcnet._core.calls.call_meter import DURATIONS, MethodCalls
+from rpcnet._dashboard.board import MOST_EVENTS, MOST_SERVICES, SERVICE_MEMORY, Board, Reader
 from rpcnet._dashboard.figures import CallBook
 
 pytestmark = pytest.mark.quick
@@ -30,11 +30,11 @@ ALIVE = MemberReport(
 OTHER = attrs.evolve(ALIVE, name="b", id="2")
 
 
-def counted(fast: int, slow: int, *, failed: int = 0) -> MethodReport:
+def counted(fast: int, slow: int, *, failed: int = 0) -> MethodCalls:
     durations = [0] * (len(DURATIONS) + 1)
     durations[1], durations[-2] = fast, slow
     statuses = {int(Status.OK): fast + slow - failed, int(Status.UNAVAILABLE): failed}
-    return MethodReport(statuses, durations)
+    return MethodCalls(statuses, tuple(durations), 0.0)
 
 
 def test_a_page_gets_the_complete_state_first_and_then_differences() -> None:
@@ -48,7 +48,8 @@ def test_a_page_gets_the_complete_state_first_and_then_differences() -> None:
     assert reader.news(NOON) is None
 
     board.take_members([attrs.evolve(ALIVE, load=4), OTHER], NOON + 1)
-    assert reader.news(NOON + 1) == {"now": NOON + 1, "vitals": {"1": [0.1, 4, 0.00123, None, None, None, None]}}
+    vitals = {"1": [0.1, 4, 0.00123, None, None, None, None]}
+    assert reader.news(NOON + 1) == {"now": NOON + 1, "read": NOON + 1, "vitals": vitals}
     board.take_members([attrs.evolve(ALIVE, load=4, state=NodeState.FAILED, phi=None, age=0.0)], NOON + 2)
     news = reader.news(NOON + 2)
     assert news is not None
@@ -140,5 +141,62 @@ def test_a_sample_contains_the_busiest_services_and_the_total() -> None:
 def test_calls_longer_than_all_buckets_count_in_the_last_one() -> None:
     book = CallBook()
     book.take("1", {}, 0.0)
-    book.take("1", {"x.y": MethodReport({0: 1}, [0] * len(DURATIONS) + [1])}, 1.0)
+    book.take("1", {"x.y": MethodCalls({Status.OK: 1}, (*[0] * len(DURATIONS), 1), 0.0)}, 1.0)
     assert book.of_services()["x"].row() == [1, DURATIONS[-1], DURATIONS[-1], 0]
+
+
+def joined(member: MemberReport, boot_id: int) -> EventReport:
+    return EventReport("NodeJoined", 0.0, "", {"node": {"id": member.id, "name": member.name, "boot_id": boot_id}})
+
+
+def told(board: Board) -> list[str]:
+    return [f"{event['kind']} {event['name']}".strip() for _, event in board.events]
+
+
+def test_an_outage_and_the_departures_that_it_has_hidden_become_events() -> None:
+    board = Board()
+    third = attrs.evolve(ALIVE, name="c", id="3")
+    board.take_members([ALIVE, OTHER, third], NOON)
+    for member in (ALIVE, OTHER, third):
+        board.take_event(joined(member, 1), NOON)
+    board.events.clear()
+    for seconds in (5, 10):
+        board.lose_contact("nobody listens there", NOON + seconds)
+    assert (board.read_at, board.members["1"].vitals) == (NOON, [None] * 7)
+
+    for seconds in (20, 21, 22):
+        board.take_members([OTHER, attrs.evolve(third, state=NodeState.LEFT)], NOON + seconds)
+        board.take_cluster({"problem": None})
+        if not board.knows(joined(OTHER, 2)):
+            board.take_event(joined(OTHER, 2), NOON + seconds)
+    assert told(board) == ["ContactLost", "ContactRestored", "NodeLost b", "NodeJoined b", "NodeLost a", "NodeLeft c"]
+
+
+def test_a_failure_is_told_once_even_if_its_event_is_later_than_the_members() -> None:
+    board = Board()
+    failed = attrs.evolve(ALIVE, state=NodeState.FAILED)
+    board.take_event(joined(ALIVE, 1), NOON)
+    board.take_members([failed], NOON)
+    board.take_event(attrs.evolve(joined(ALIVE, 1), kind="NodeFailed"), NOON)
+    board.take_members([failed], NOON + 1)
+    assert told(board) == ["NodeJoined a", "NodeFailed a"]
+
+
+def test_a_service_that_has_lost_its_last_node_keeps_its_row_for_an_hour() -> None:
+    board = Board()
+    board.take_members([ALIVE], NOON)
+    board.take_members([], NOON + SERVICE_MEMORY - 1)
+    assert [(row["name"], row["nodes"]) for row in board.services["rows"]] == [("shop", 0)]
+    board.take_members([], NOON + SERVICE_MEMORY + 1)
+    assert board.services["rows"] == []
+
+
+def test_figures_expire_even_if_no_poll_of_their_worker_ends() -> None:
+    book = CallBook()
+    for now in (0.0, 1.0):
+        book.take("1", {"shop.order": counted(int(now), 0)}, now)
+        book.take_statistics("1", {}, now)
+    book.expire(5.0)
+    assert book.of_methods()["shop.order"].calls == 1
+    book.expire(15.0)
+    assert book.of_methods() == {}

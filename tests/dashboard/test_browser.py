@@ -6,19 +6,17 @@ browser these tests are skipped. A thread drives the browser, while the cluster 
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
-from unittest import mock
 
 import pytest
 import trio
 from _fake_cluster import PROCESSES, World, WorldAdmin
-from playwright.sync_api import Locator, Page, ViewportSize, expect, sync_playwright
+from playwright.sync_api import Locator, Page, ViewportSize, expect
 
-from _browser import find_chromium, require_chromium
+from _browser import DESK, PHONE, find_chromium, opened, require_chromium
 from rpcnet import PartitionStatus, Status
 from rpcnet._dashboard import watcher
 from rpcnet._dashboard.server import serve_dashboard
@@ -29,8 +27,6 @@ pytestmark = [pytest.mark.medium, pytest.mark.untraced]
 NAMES = ["lead", *(f"worker-{number}" for number in range(1, 9))]
 LOST = NAMES[6:]
 TOKEN = "correct-horse-battery"
-DESK, PHONE = ViewportSize(width=1280, height=900), ViewportSize(width=390, height=844)
-PATIENCE = 30_000  # milliseconds
 
 
 @pytest.fixture(scope="module")
@@ -59,21 +55,8 @@ def test_a_browser_is_found_in_the_usual_places(tmp_path: Path) -> None:
 
 
 def browse(chromium: str, url: str, see: Callable[[Page], None], size: ViewportSize) -> None:
-    """Let a function inspect the page; errors on the page and requests to other hosts fail the test."""
-    expect.set_options(timeout=PATIENCE)
-    # Where trio-asyncio was imported, asyncio creates loops that run on Trio, and no Trio run is active here.
-    with mock.patch("asyncio.new_event_loop", asyncio.SelectorEventLoop), sync_playwright() as driver:
-        browser = driver.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
-        page = browser.new_page(viewport=size)
-        complaints: list[str] = []
-        page.on("console", lambda message: complaints.append(message.text))
-        page.on("pageerror", lambda error: complaints.append(str(error)))
-        page.on("request", lambda request: None if request.url.startswith(url) else complaints.append(request.url))
-        page.goto(url)
+    with opened(chromium, url, size) as page:
         see(page)
-        browser.close()
-    refused = re.compile("Failed to load resource: the server responded with a status of 40[01]")  # as they should be
-    assert [complaint for complaint in complaints if not refused.match(complaint)] == []
 
 
 async def show(
@@ -111,9 +94,11 @@ async def test_the_page_shows_joining_suspected_and_failed_members(chromium: str
         page.keyboard.type("zone=us")
         expect(page.locator("#found")).to_have_text("5 members found")
         expect(table.get_by_role("row", name="lead")).to_have_count(0)
+        trio.from_thread.run_sync(world.add, "latecomer", "us")
+        expect(table.get_by_role("row", name="latecomer")).to_be_visible()
         page.keyboard.type(",=")
         expect(page.locator("#found")).to_contain_text("column 9")
-        page.locator("#events a").first.click()
+        page.locator("#events a", has_text="newcomer").first.click()
         expect(page.locator("#member h1")).to_have_text("newcomer")
         workers = ["ready, pid 4242, 1 call, 0 restarts", "down, 0 calls, 2 restarts"]
         expect(page.locator("#member-processes dd")).to_have_text(workers)
@@ -127,6 +112,9 @@ async def test_the_page_shows_joining_suspected_and_failed_members(chromium: str
         expect(page.locator("#tip")).to_contain_text("lead · alive")
         page.keyboard.press("Enter")
         expect(page.locator("#member h1")).to_have_text("lead")
+        page.evaluate("location.hash = '#/members/100%'")
+        page.reload()
+        expect(page.locator("#state")).to_contain_text("No such member")
 
     await show(chromium, world, see, DESK)
 
@@ -141,12 +129,12 @@ async def test_the_first_screen_shows_the_problems_of_services(chromium: str, mo
         "slots": {"search": 4},
         "processes": [{**process, "pool": markup} for process in PROCESSES],
     }
-    served = WorldAdmin.served
+    info = WorldAdmin.info
 
-    async def served_with_failures(admin: WorldAdmin) -> object:
+    async def info_with_failures(admin: WorldAdmin) -> object:
         world.fail_calls("worker-2", f"thumbnails.{markup}", Status.INTERNAL)
         world.fail_calls("worker-2", "thumbnails.find", Status.NOT_FOUND)
-        return await served(admin)
+        return await info(admin)
 
     def see(page: Page) -> None:
         verdict, services = page.locator("#verdict"), page.locator("#services")
@@ -166,7 +154,7 @@ async def test_the_first_screen_shows_the_problems_of_services(chromium: str, mo
         expect(verdict).to_have_text("No node answers for billing.")
         expect(services.get_by_role("row", name="billing")).to_contain_text("0 of 1")
 
-    monkeypatch.setattr(WorldAdmin, "served", served_with_failures)
+    monkeypatch.setattr(WorldAdmin, "info", info_with_failures)
     monkeypatch.setattr(watcher, "_CALLS_INTERVAL", 0.2)
     await show(chromium, world, see, DESK)
 
@@ -236,9 +224,11 @@ async def test_a_phone_with_the_token_shows_a_partition_and_its_end(chromium: st
         world.tell("PartitionHealed" if is_over else "PartitionDetected", None, f"Partition: {', '.join(LOST)}")
 
     def see(page: Page) -> None:
-        page.locator("#token").fill("sesame")
-        page.keyboard.press("Enter")
-        expect(page.locator("#door-problem")).to_have_text("That token is wrong.")
+        for wrong in ("sesame", f"\u201c{TOKEN}\u201d"):  # Curly quotes cannot be sent in a header.
+            page.locator("#token").fill(wrong)
+            page.keyboard.press("Enter")
+            expect(page.locator("#door-problem")).to_have_text("That token is wrong.")
+            page.reload()
         page.locator("#token").fill(TOKEN)
         page.keyboard.press("Enter")
         verdict, overview = page.locator("#verdict"), page.locator("#overview")
@@ -269,5 +259,21 @@ async def test_a_thousand_members_can_be_shown_and_searched_and_fail_visibly(chr
         page.keyboard.type("worker-777")
         expect(table.get_by_role("row", name="worker-777")).to_contain_text("failed")
         expect(page.locator("#found")).to_have_text("1 member found")
+
+    await show(chromium, world, see, DESK)
+
+
+@pytest.mark.slow
+async def test_a_page_that_loses_its_dashboard_removes_the_figures(chromium: str) -> None:
+    world = World(NAMES[:2], Random(1))
+    world.statistics["lead"] = {"waiting_calls": {"search": 77}}
+
+    def see(page: Page) -> None:
+        expect(page.locator("#services")).to_contain_text("77")
+        page.route("**/api/feed", lambda route: route.fulfill(body=""))
+        page.evaluate("window.stop()")  # This ends the feed.
+        expect(page.locator("#verdict")).to_have_text("The dashboard does not answer.")
+        expect(page.locator("#counts li:visible")).to_have_text(["2 unknown"])
+        expect(page.locator("#services")).not_to_contain_text("77")
 
     await show(chromium, world, see, DESK)

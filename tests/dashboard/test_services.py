@@ -37,7 +37,7 @@ def change(world, name, **fields):
 
 async def look(world, book, after=1.0):
     await trio.sleep(after)
-    await ask_workers(world.source.admin_of, list(world.members), book, lists_calls=True)
+    await ask_workers(world.source.admin_of, list(world.members), book, is_viewed=True)
     return summarize(world.members.values(), book)
 
 
@@ -131,7 +131,7 @@ async def test_a_process_and_its_replacement_count_once(autojump_clock):
 async def test_the_figures_of_a_worker_that_stops_answering_are_not_shown_as_current(autojump_clock, hangs):
     class Gone(WorldAdmin):
         @rpcnet.rpc
-        async def served(self) -> dict[str, rpcnet.MethodReport]:
+        async def info(self) -> rpcnet.NodeReport:
             if hangs:
                 await trio.sleep_forever()
             raise rpcnet.Unavailable("gone")
@@ -230,3 +230,25 @@ def test_a_full_method_is_not_hidden_by_a_wide_one_and_its_jobs_show_their_durat
         assert row["figures"][1] == pytest.approx(seconds, abs=0.02)
 
     run(scenario, seed=1)
+
+
+async def test_the_last_calls_of_a_silent_node_are_shown_with_their_age_for_a_minute(autojump_clock):
+    world, book = world_of(a=["shop"]), CallBook()
+    world.hold_call("a", "shop.order", 5)
+    assert [row["unseen"] for row in (await look(world, book))["oldest"]] == [None]
+    change(world, "a", state=NodeState.FAILED)
+    for seconds, unseen in ((20, [20]), (ERROR_WINDOW, [])):
+        await trio.sleep(seconds)
+        await ask_workers(world.source.admin_of, [], book)
+        assert [row["unseen"] for row in summarize(world.members.values(), book)["oldest"]] == unseen
+
+
+async def test_of_too_many_methods_the_failing_ones_are_kept(autojump_clock):
+    world, book = world_of(a=["shop"]), CallBook()
+    await look(world, book)
+    for number in range(MOST_ROWS):
+        world.fail_calls("a", f"shop.m{number}", Status.OK)
+    world.fail_calls("a", "shop.zap", Status.INTERNAL)
+    summary = await look(world, book)
+    assert (summary["method_count"], len(summary["methods"])) == (MOST_ROWS + 1, MOST_ROWS)
+    assert summary["methods"][-1]["name"] == "shop.zap"

@@ -1,5 +1,6 @@
-"""How often the dashboard asks for the members."""
+"""How often the dashboard asks the nodes."""
 
+from collections import Counter
 from random import Random
 
 import attrs
@@ -27,3 +28,29 @@ async def test_only_repeated_slow_queries_make_the_next_ones_rare(slow_queries, 
     with watcher.viewer(), trio.move_on_after(60):
         await watcher.run()
     assert least <= len(queries) <= most
+
+
+async def test_a_hundred_busy_workers_are_all_shown_for_the_calls_that_64_would_need(autojump_clock, monkeypatch):
+    world, asked = World([f"worker-{number}" for number in range(100)], Random(1)), Counter()
+
+    def count(method):
+        original = getattr(WorldAdmin, method)
+
+        def counted(admin, *arguments, **options):
+            asked[method] += 1
+            return original(admin, *arguments, **options)
+
+        monkeypatch.setattr(WorldAdmin, method, counted)
+
+    for method in ("info", "served", "calls", "members", "events"):
+        count(method)
+    world.breathe(0.25)
+    for member in list(world.members.values()):
+        world.hold_call(member.name, "search.find", 5)
+    watcher = Watcher(world.source)
+    with watcher.viewer(), trio.move_on_after(20):
+        await watcher.run()
+    assert all(watcher.board.calls.has_rates(node_id) for node_id in world.members)
+    assert watcher.board.services["answered"] == 100
+    # Each second, two calls read the members. Every other second, 64 workers give their counters and oldest calls.
+    assert asked == {"events": 1, "members": 20, "info": 20 + 10 * 64, "calls": 10 * 64}

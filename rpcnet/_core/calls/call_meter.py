@@ -10,6 +10,7 @@ The rules of this file:
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import Generic, TypeVar
 
@@ -47,22 +48,31 @@ class MethodCalls:
     """On a server: such a histogram of the time from the start of the handler to its end."""
     run_seconds: float = 0.0
     """The part of ``seconds`` in which handlers ran."""
+    declared: Mapping[Status, Mapping[str, int]] = attrs.field(factory=dict, hash=False)
+    """On a server: how many of the calls with each status ended with a declared error, by the name of that error."""
 
 
 class _Method:
     """The counters of one method; :class:`MethodCalls` explains them."""
 
-    __slots__ = ("durations", "run_seconds", "runs", "seconds", "statuses", "waits")
+    __slots__ = ("declared", "durations", "run_seconds", "runs", "seconds", "statuses", "waits")
 
     def __init__(self) -> None:
         self.durations, self.waits, self.runs = ([0] * (len(DURATIONS) + 1) for _ in range(3))
         self.statuses = [0] * _N_STATUSES
         self.seconds = self.run_seconds = 0.0
+        self.declared: dict[Status, Counter[str]] = {}
 
     def calls(self) -> MethodCalls:
         statuses = {Status(number): count for number, count in enumerate(self.statuses) if count}
         return MethodCalls(
-            statuses, tuple(self.durations), self.seconds, tuple(self.waits), tuple(self.runs), self.run_seconds
+            statuses=statuses,
+            durations=tuple(self.durations),
+            seconds=self.seconds,
+            waits=tuple(self.waits),
+            runs=tuple(self.runs),
+            run_seconds=self.run_seconds,
+            declared={status: dict(names) for status, names in self.declared.items()},
         )
 
 
@@ -94,6 +104,11 @@ class CallMeter(Generic[K]):
             counted.run_seconds += ran
             seconds -= ran
         counted.waits[bisect_left(DURATIONS, seconds)] += 1
+
+    def name_error(self, method: K, status: Status, name: str) -> None:
+        """Count the name of an error that the method declares. :meth:`end` counts the call itself."""
+        counted = self._methods.get(method) or self._add_method(method)
+        counted.declared.setdefault(status, Counter())[name] += 1
 
     def _add_method(self, method: K) -> _Method:
         """Return new counters for an unknown method, or the counters of ``OTHER`` if there is no room for more."""

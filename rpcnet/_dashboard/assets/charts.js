@@ -8,6 +8,7 @@ const LEAST = 60; // the fewest seconds that it shows
 const BESIDE = 620; // the least width, in pixels, at which the charts are side by side
 const BETWEEN = 24; // pixels between two charts, as in style.css
 const GAP = 25; // seconds without a sample that break a line; while no page is open, samples are 10 s apart
+const CURRENT = 8; // seconds for which the legend shows the latest sample
 
 const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 
@@ -41,6 +42,12 @@ function withGaps(rows) {
   return rows.flatMap((row, at) => (at && row[0] - rows[at - 1][0] > GAP ? [[row[0] - 0.1, null, null, null, null], row] : [row]));
 }
 
+/** Return the positions of the values that have no neighbour. A line cannot show them, so they are drawn as points. */
+function lonePoints(plot, series) {
+  const values = plot.data[series];
+  return values.flatMap((value, at) => (value != null && values[at - 1] == null && values[at + 1] == null ? [at] : []));
+}
+
 /** Charts of the calls of a service or of a member. */
 export class Charts {
   constructor(place) {
@@ -60,11 +67,12 @@ export class Charts {
     const rows = withGaps(history.filter(([time]) => time >= start - GAP));
     this.shown = { rows, start, now };
     if (!this.plots.length) this.build();
+    const latest = now - rows.at(-1)?.[0] < CURRENT ? rows.length - 1 : null;
     CHARTS.forEach(({ lines }, number_) => {
       const data = [rows.map(([time]) => time), ...lines.map(({ row }) => rows.map((figures) => figures[row + 1]))];
       this.plots[number_].setData(data, false);
       this.plots[number_].setScale("x", { min: start, max: now });
-      if (this.plots[number_].cursor.left < 0) this.plots[number_].setLegend({ idx: rows.length - 1 });
+      if (this.plots[number_].cursor.left < 0) this.plots[number_].setLegend({ idx: latest });
     });
   }
 
@@ -99,7 +107,7 @@ export class Charts {
       title,
       width,
       height: 170,
-      padding: [8, 8, 0, 0],
+      padding: [8, 24, 0, 0],
       cursor: { y: false, points: { size: 7 }, drag: { x: false, y: false } },
       legend: { markers: { width: 2 } },
       scales: { x: { time: true }, y: { ...scale } },
@@ -115,7 +123,7 @@ export class Charts {
           width: 1.75,
           dash: line.dash,
           fill: line.fill ? `${colour(line.colour)}1f` : undefined,
-          points: { show: false },
+          points: { show: false, filter: lonePoints, size: 5, fill: colour(line.colour) },
           value: (_, value) => show(value),
         })),
       ],

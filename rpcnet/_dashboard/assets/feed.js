@@ -12,7 +12,9 @@ export function setToken(given) {
 }
 
 export function ask(path, options = {}) {
-  return fetch(path, { ...options, headers: token ? { authorization: `Bearer ${token}` } : {} });
+  // Every valid token is printable ASCII. With other characters, fetch would throw instead of getting a refusal.
+  const isSendable = /^[ -~]+$/.test(token ?? "");
+  return fetch(path, { ...options, headers: isSendable ? { authorization: `Bearer ${token}` } : {} });
 }
 
 /**

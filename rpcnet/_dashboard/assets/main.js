@@ -8,7 +8,9 @@ import { Services, problemsOf } from "./services.js";
 import { Store } from "./store.js";
 import { MemberTable } from "./table.js";
 import { Timeline } from "./timeline.js";
-import { STATES, glyph, linkTo, make, members, setText } from "./words.js";
+import { STATES, ago, glyph, linkTo, make, members, setText } from "./words.js";
+
+const LATE = 15; // seconds after which the members are shown with their age, although reading them has not failed
 
 const $ = (id) => document.getElementById(id);
 
@@ -24,7 +26,7 @@ const search = new Search($("search"), $("found"), store, (found) => {
   map.move();
   table.update();
 });
-let isLost = false; // whether the page has lost its connection to the server
+let isConnected = false; // whether the feed has ever begun
 
 // --- parts of the overview
 
@@ -38,12 +40,16 @@ const PARTITION = {
 /** Return the headline, which names the worst problem, and a line about the members. */
 function verdict() {
   const { cluster } = store;
-  const { count } = store.services;
+  const { count, answered } = store.services;
   const { alive, suspect, failed, left } = store.counts();
   const there = alive + suspect + failed;
   const lost = suspect + failed;
-  if (isLost) return ["The dashboard does not answer.", "What is shown here may be out of date."];
-  if (cluster.problem) return [`${cluster.name ?? "The node"} does not answer.`, cluster.problem];
+  const lastSeen = store.readAt ? `The members were last seen ${ago(store.age())} ago. ` : "";
+  if (store.isCutOff) return ["The dashboard does not answer.", `${lastSeen}This page keeps trying.`];
+  if (cluster.problem) {
+    const head = answered ? `${cluster.name ?? "The node"} does not answer.` : "No node can be reached.";
+    return [head, `${lastSeen}The dashboard keeps trying.`];
+  }
   if (!there) return left ? ["All members have left.", ""] : ["Waiting for the members.", ""];
   if (store.isSplit()) return ["The cluster is split.", `${lost} of ${members(there)} are out of reach. ${PARTITION[cluster.partition]}`];
   const whole = there === 1 ? "The only member answers." : `All ${members(there)} answer.`;
@@ -63,15 +69,29 @@ function showVerdict() {
   const [head, detail] = verdict();
   setText($("verdict"), head);
   setText($("detail"), detail);
+  setText($("reason"), store.isCutOff ? "" : (store.cluster.problem ?? ""));
   document.title = `${head} · rpcnet`;
   $("overview").classList.toggle("is-split", store.isSplit());
+  $("overview").classList.toggle("is-old", !store.isCurrent());
+}
+
+/** Say in the header whether the data is live, and otherwise how old it is. */
+function showLink() {
+  const age = store.age();
+  let text = "live";
+  if (store.isCutOff) text = "no connection, trying again";
+  else if (!isConnected) text = "connecting";
+  else if (age == null) text = "no data yet";
+  else if (!store.isCurrent() || age > LATE) text = `no data for ${ago(age)}`;
+  setText($("link"), text);
+  $("link").dataset.state = text;
 }
 
 /** Name the node whose view of the cluster is shown. */
 function showEyes() {
   const { name } = store.cluster;
-  if (name && $("eyes").dataset.name !== name) $("eyes").replaceChildren("seen from ", make("a", { href: linkTo(name) }, name));
-  $("eyes").dataset.name = name;
+  const words = store.isCurrent() ? "seen from " : "last seen from ";
+  if (name && $("eyes").textContent !== words + name) $("eyes").replaceChildren(words, make("a", { href: linkTo(name) }, name));
 }
 
 function showCounts() {
@@ -81,6 +101,7 @@ function showCounts() {
   STATES.forEach((state, at) => {
     setText(old[at].querySelector("b"), String(counts[state]));
     old[at].classList.toggle("none", !counts[state]);
+    old[at].hidden = (state === "unknown") === store.isCurrent();
   });
 }
 
@@ -88,8 +109,10 @@ function showCounts() {
 
 let isDue = false;
 
-/** Bring the page up to date once, however many updates have arrived; not while it is hidden. */
+/** Bring the page up to date once, however many updates have arrived. A hidden page only updates its headline. */
 function refresh() {
+  showVerdict(); // The title of a hidden tab is still visible.
+  showLink();
   if (isDue) return;
   isDue = true;
   requestAnimationFrame(() => {
@@ -101,7 +124,6 @@ function refresh() {
 }
 
 function showOverview() {
-  showVerdict();
   showCounts();
   map.update();
   timeline.update();
@@ -109,18 +131,23 @@ function showOverview() {
   services.update();
 }
 
+/** Return the name of the member in the address; null for the overview. */
+function routedName() {
+  const [, name] = location.hash.match(/^#\/members\/(.+)/) ?? [];
+  try {
+    return name ? decodeURIComponent(name) : null;
+  } catch {
+    return name; // It has a stray percent sign.
+  }
+}
+
 function route() {
-  const name = location.hash.startsWith("#/members/") ? decodeURIComponent(location.hash.slice(10)) : null;
+  const name = routedName();
   $("overview").hidden = Boolean(name);
   $("member").hidden = !name;
   if (name) page.open(name);
   else page.close();
   refresh();
-}
-
-function say(state) {
-  setText($("link"), state);
-  $("link").dataset.state = state;
 }
 
 addEventListener("hashchange", route);
@@ -157,19 +184,19 @@ function askForToken(again) {
 }
 
 route();
+setInterval(refresh, 1000); // Ages grow although no news arrive.
 follow({
   begin: () => {
     store.reset();
-    isLost = false;
-    say("live");
+    isConnected = true;
   },
   news: (news) => {
     store.take(news);
+    if (news.members || news.gone) search.repeat();
     refresh();
   },
   lost: () => {
-    isLost = true;
-    say("no connection, trying again");
+    store.cutOff();
     refresh();
   },
   refused: askForToken,

@@ -41,6 +41,7 @@ export class MemberMap {
     const names = ["paper", "ink", "soft", "line", "alive", "suspect", "failed", "left"];
     this.colours = Object.fromEntries(names.map((name) => [name, style.getPropertyValue(`--${name}`).trim()]));
     this.colours.slow = this.colours.alive;
+    this.colours.unknown = this.colours.left;
     this.update();
   }
 
@@ -53,7 +54,7 @@ export class MemberMap {
     for (const id of this.drawn.keys()) if (!spots.has(id)) this.drawn.delete(id);
     for (const member of members) {
       const spot = spots.get(member.record.id);
-      const load = member.record.state === "alive" ? Math.sqrt((member.vitals[VITALS.load] ?? 0) / busiest) : 0.6;
+      const load = member.vitals[VITALS.load] != null && member.record.state === "alive" ? Math.sqrt((member.vitals[VITALS.load] ?? 0) / busiest) : 0.6;
       const size = Math.min(11, spot.room * 0.36) * (0.62 + 0.38 * load);
       const look = looks(member.record);
       const known = this.drawn.get(member.record.id);
@@ -63,6 +64,7 @@ export class MemberMap {
       this.drawn.set(member.record.id, dot);
     }
     this.rings = rings;
+    if (this.drawn.has(this.pointed)) this.describe(this.drawn.get(this.pointed));
     this.move();
   }
 
@@ -144,7 +146,7 @@ export class MemberMap {
     context.textAlign = "center";
     context.textBaseline = "middle";
     const isSplit = this.rings.length > 1;
-    const total = store.samples.at(-1)?.all;
+    const total = store.total();
     const [large, small] = isSplit
       ? [String(ring.count), side ? "out of reach" : "on this side"]
       : [number(total?.[0]), "calls/s"];
@@ -221,7 +223,8 @@ export class MemberMap {
   }
 
   describe({ member: { record, vitals }, look, wanted }) {
-    const words = [record.name, look, `${counted(vitals[VITALS.load] ?? 0, "call")} in progress`];
+    const words = [record.name, look];
+    if (vitals[VITALS.load] != null) words.push(`${counted(vitals[VITALS.load], "call")} in progress`);
     if (vitals[VITALS.phi] >= QUIET) words.push("unusually silent");
     this.tip.textContent = words.join(" · ");
     const half = this.tip.offsetWidth / 2;
@@ -280,6 +283,10 @@ const SHAPES = {
   },
   left(context, x, y, size) {
     disc(context, x, y, size * 0.85);
+    context.stroke();
+  },
+  unknown(context, x, y, size) {
+    context.rect(x - size * 0.75, y - size * 0.75, size * 1.5, size * 1.5);
     context.stroke();
   },
 };

@@ -13,6 +13,7 @@ const SAYS = {
   suspect: "It did not answer. If it stays silent, it soon counts as failed.",
   failed: "It stopped answering, and gets no calls.",
   left: "It has left the cluster.",
+  unknown: "The dashboard cannot read the members at the moment.",
 };
 
 export class MemberPage {
@@ -23,6 +24,7 @@ export class MemberPage {
   open(name) {
     this.close();
     this.name = name;
+    this.look = null;
     this.title = make("h1", { tabindex: "-1" });
     this.state = make("p", { id: "state" });
     this.facts = make("dl", { class: "facts" });
@@ -33,14 +35,12 @@ export class MemberPage {
     this.processes = make("dl", { class: "facts", id: "member-processes" });
     this.processPart = part("Worker processes", this.processes);
     this.processPart.hidden = true;
+    const parts = [part("Calls", this.charts), part("Events", this.list), part("Counters", this.counters)];
+    this.details = make("div", {}, this.facts, this.processPart, ...parts);
     this.place.replaceChildren(
       make("a", { href: "#/", class: "back" }, "← Overview"),
       make("section", { class: "verdict" }, this.title, this.state),
-      this.facts,
-      this.processPart,
-      part("Calls", this.charts),
-      part("Events", this.list),
-      part("Counters", this.counters),
+      this.details,
     );
     this.plots = new Charts(this.charts);
     this.timeline = new Timeline(this.list, this.store);
@@ -59,8 +59,9 @@ export class MemberPage {
   update() {
     const member = this.store.byName(this.name);
     setText(this.title, this.name);
+    this.details.hidden = !member;
     if (!member) {
-      setText(this.state, "No such member is known. It may have left, and been forgotten.");
+      setText(this.state, this.store.readAt ? "No such member is known. It may have left, and been forgotten." : "Waiting for the members.");
       return;
     }
     const { record, vitals, history } = member;
@@ -71,7 +72,7 @@ export class MemberPage {
     }
     this.fill({
       Address: record.address,
-      Since: `${ago(this.store.now() - record.since)} ago`,
+      Since: record.isOld ? "–" : `${ago(this.store.now() - record.since)} ago`,
       "Round trip": duration(vitals[VITALS.rtt]),
       "Calls in progress": number(vitals[VITALS.load]),
       "Suspicion level (phi)": vitals[VITALS.phi]?.toFixed(1) ?? "–",
@@ -93,8 +94,8 @@ export class MemberPage {
     const member = this.store.byName(name);
     if (!member || document.hidden) return;
     const response = await ask(`api/members/${member.record.id}`).catch(() => null);
-    const report = await response?.json().catch(() => null);
-    if (name !== this.name || !report) return;
+    const report = (await response?.json().catch(() => null)) ?? { error: "the dashboard cannot be reached" };
+    if (name !== this.name) return;
     const { processes = [], ...statistics } = report.statistics ?? {};
     this.processPart.hidden = !processes.length;
     list(this.processes, processes.map(processRow));

@@ -20,6 +20,16 @@ export class Search {
     this.search();
   }
 
+  /** Repeat the search, because the members have changed. */
+  repeat() {
+    if (!this.input.value || this.isRepeating) return;
+    this.isRepeating = true;
+    setTimeout(() => {
+      this.isRepeating = false;
+      this.search();
+    }, REST);
+  }
+
   async search() {
     const text = this.input.value.trim();
     const number = (this.asked += 1);

@@ -6,6 +6,8 @@ const MOST_SAMPLES = 300;
 // The position of each value in a member's `vitals`, the numbers that change all the time; see `_Member` in board.py.
 export const VITALS = { phi: 0, load: 1, rtt: 2, rate: 3, p50: 4, p99: 5, errors: 6 };
 
+const NO_SERVICES = { rows: [], count: 0, methods: [], method_count: 0, errors: [], avoided: [], pools: [], oldest: [], blocked: [], workers: 0, answered: 0 };
+
 export class Store {
   constructor() {
     this.reset();
@@ -17,13 +19,16 @@ export class Store {
     this.events = [];
     this.samples = [];
     this.cluster = {};
-    this.services = { rows: [], count: 0, errors: [], avoided: [], pools: [], oldest: [], workers: 0, answered: 0 };
+    this.services = NO_SERVICES;
+    this.readAt = null; // when the server last read the members
+    this.isCutOff = false; // whether the page has lost its connection to the server
     this.skew = 0; // seconds by which the server's clock is ahead of the browser's
   }
 
   /** Apply one message of the feed, and return that message. */
   take(news) {
     this.skew = news.now - Date.now() / 1000;
+    this.readAt = news.read;
     for (const record of news.members ?? []) {
       const known = this.members.get(record.id);
       if (known) known.record = record;
@@ -33,10 +38,44 @@ export class Store {
     for (const [id, vitals] of Object.entries(news.vitals ?? {})) this.members.get(id).vitals = vitals;
     if (news.cluster) this.cluster = news.cluster;
     if (news.services) this.services = news.services;
-    this.events = [...this.events, ...(news.events ?? [])].slice(-MOST_EVENTS);
+    this.events = [...this.events, ...(news.events ?? [])].sort((a, b) => a.time - b.time).slice(-MOST_EVENTS);
     this.samples = [...this.samples, ...(news.samples ?? [])].slice(-MOST_SAMPLES);
     if (news.samples) this.remember(news.samples.at(-1).time);
+    this.markOldMembers();
     return news;
+  }
+
+  /** Remove all figures, because the server is gone. Only the names of members and services, and the history, stay. */
+  cutOff() {
+    this.isCutOff = true;
+    const rows = this.services.rows.map(({ name, nodes }) => ({ name, nodes }));
+    this.services = { ...NO_SERVICES, rows };
+    for (const member of this.members.values()) member.vitals = [];
+    this.markOldMembers();
+  }
+
+  /** Whether the latest attempt to read the members has succeeded. */
+  isCurrent() {
+    return !this.isCutOff && !this.cluster.problem;
+  }
+
+  markOldMembers() {
+    for (const { record } of this.members.values()) record.isOld = !this.isCurrent();
+  }
+
+  /** Return the seconds since the members were read. */
+  age() {
+    return this.readAt == null ? null : this.now() - this.readAt;
+  }
+
+  samplesOfLast(seconds) {
+    const start = this.now() - seconds;
+    return this.samples.filter(({ time }) => time > start);
+  }
+
+  /** Return the current figures of all calls, or null. */
+  total() {
+    return this.services.answered ? this.samples.at(-1)?.all : null;
   }
 
   remember(time) {
@@ -56,7 +95,7 @@ export class Store {
   }
 
   isSplit() {
-    return (this.cluster.partition ?? "whole") !== "whole";
+    return this.isCurrent() && (this.cluster.partition ?? "whole") !== "whole";
   }
 
   /** Whether a member is on the other side of a partition. */
@@ -65,8 +104,8 @@ export class Store {
   }
 
   counts() {
-    const counts = { alive: 0, suspect: 0, failed: 0, left: 0 };
-    for (const { record } of this.members.values()) counts[record.state] += 1;
+    const counts = { alive: 0, suspect: 0, failed: 0, left: 0, unknown: 0 };
+    for (const { record } of this.members.values()) counts[record.isOld ? "unknown" : record.state] += 1;
     return counts;
   }
 }

@@ -5,7 +5,7 @@ import { ago, duration, glyph, linkTo, looks, make, number, setText } from "./wo
 
 const ROW = 36; // pixels, as in style.css
 const BEYOND = 6; // extra rows above and below the visible ones
-const SEVERITY = { failed: 0, suspect: 1, slow: 2, alive: 3, left: 4 };
+const SEVERITY = { failed: 0, suspect: 1, slow: 2, alive: 3, left: 4, unknown: 5 };
 
 const order = new Intl.Collator("en", { numeric: true });
 const vital = (name, show) => ({ value: ({ vitals }) => vitals[VITALS[name]], show, isNumber: true });
@@ -18,7 +18,7 @@ const COLUMNS = {
   "In progress": vital("load", number),
   p99: vital("p99", duration),
   "Round trip": vital("rtt", duration),
-  Since: { value: ({ record }, now) => ago(now - record.since), by: ({ record }) => -record.since, isNumber: true },
+  Since: { value: ({ record }, now) => (record.isOld ? "–" : ago(now - record.since)), by: ({ record }) => -record.since, isNumber: true },
   Tags: { value: ({ record }) => Object.entries(record.tags).map((pair) => pair.join("=")).join("  ") },
   Services: { value: ({ record }) => record.services.join(", ") },
 };

@@ -14,7 +14,7 @@ export class Timeline {
   update(about = null) {
     const events = about ? this.store.events.filter((event) => event.node === about) : this.store.events;
     const lines = groups(events).slice(-MOST_LINES).reverse();
-    const keys = lines.map((group) => `${group[0].time} ${group[0].kind} ${group.length}`);
+    const keys = lines.map((group) => `${group[0].time} ${group[0].kind} ${group[0].node} ${group.length}`);
     const old = new Map([...this.list.children].map((line) => [line.dataset.key, line]));
     arrange(this.list, lines.map((group, number) => old.get(keys[number]) ?? this.line(group, keys[number])));
     if (!lines.length) this.list.append(make("li", { class: "note" }, "Nothing yet."));
@@ -38,7 +38,7 @@ export class Timeline {
   }
 
   name(event) {
-    const name = this.store.members.get(event.node)?.record.name ?? event.text.split(/[ :]/)[1];
+    const name = this.store.members.get(event.node)?.record.name ?? event.name;
     return make("a", { href: linkTo(name) }, name);
   }
 
@@ -51,7 +51,7 @@ function groups(events) {
   const found = [];
   for (const event of events) {
     const last = found.at(-1);
-    const isSame = last && verbOf(event) && last[0].kind === event.kind && event.time - last.at(-1).time < TOGETHER;
+    const isSame = last && verbOf(event) && last[0].kind === event.kind && event.kind !== "LoopBlocked" && event.time - last.at(-1).time < TOGETHER;
     if (isSame) last.push(event);
     else found.push([event]);
   }

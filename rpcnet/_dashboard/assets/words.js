@@ -1,21 +1,25 @@
 // Formatting of names, numbers and times, and small helpers for the DOM.
 
-export const STATES = ["alive", "suspect", "failed", "left"];
+export const STATES = ["alive", "suspect", "failed", "left", "unknown"];
 
-/** Return the state to show for a member: its real state, or "slow" if it is alive and reports stalls. */
+/** Return the state to show for a member: its real state, "slow" if it is alive and reports stalls, or "unknown". */
 export function looks(record) {
+  if (record.isOld) return "unknown";
   return record.state === "alive" && record.stall >= 1 ? "slow" : record.state;
 }
 
 const MARK = { NodeJoined: "alive", NodeRecovered: "alive", NodeReplaced: "alive", NodeSuspected: "suspect",
   NodeFailed: "failed", NodeLeft: "left", PartitionSuspected: "suspect", PartitionDetected: "failed",
-  PartitionHealed: "alive", SelfIsolated: "failed", LinkDegraded: "suspect", LocalDegraded: "slow" };
+  PartitionHealed: "alive", SelfIsolated: "failed", LinkDegraded: "suspect", LocalDegraded: "slow",
+  NodeLost: "failed", LoopBlocked: "slow", ContactLost: "failed", ContactRestored: "alive" };
 const VERB = { NodeJoined: "joined", NodeRecovered: "is back", NodeReplaced: "was restarted", NodeReaped: "was forgotten",
-  NodeSuspected: "is suspected", NodeFailed: "failed", NodeLeft: "left", NodeUpdated: "changed" };
+  NodeSuspected: "is suspected", NodeFailed: "failed", NodeLeft: "left", NodeUpdated: "changed",
+  NodeLost: "failed or left", LoopBlocked: "was blocked" };
 const TITLE = { PartitionSuspected: "The cluster may be split", PartitionDetected: "The cluster is split",
   PartitionHealed: "The cluster is whole again", SelfIsolated: "This node is cut off", LinkDegraded: "A network path is broken",
   LocalDegraded: "This node's event loop is blocked", WritableChanged: "The state of this side has changed",
-  NameConflictDetected: "Two nodes have the same name", EventsDropped: "Some events were skipped" };
+  NameConflictDetected: "Two nodes have the same name", EventsDropped: "Some events were skipped",
+  ContactLost: "The dashboard lost contact", ContactRestored: "The dashboard has contact again" };
 
 export const markOf = (event) => MARK[event.kind] ?? "news";
 export const verbOf = (event) => VERB[event.kind];

@@ -1,0 +1,193 @@
+"""What a browser shows while real nodes die, hang, drain and return."""
+
+import re
+import sys
+from contextlib import ExitStack, suppress
+
+import pytest
+from playwright.sync_api import expect
+
+import rpcnet
+import rpcnet.ext.sync
+from _browser import opened, require_chromium
+from _dashboard_site import SECRET, Site, check_layout
+from _ports import free_address
+from _shop_app import Shop
+from test_released_api import RELEASES, unpack_release
+
+pytestmark = [pytest.mark.slow, pytest.mark.untraced]
+
+DASH = "–"  # noqa: RUF001 - the dash for a missing figure
+POSITIVE = re.compile(r"[1-9]")
+
+
+@pytest.fixture
+def site(monkeypatch):
+    require_chromium()
+    monkeypatch.setenv("RPCNET_SECRET", SECRET)
+    with Site() as site:
+        yield site
+
+
+def look_at(site, *options):
+    return site.enter_context(opened(require_chromium(), site.dashboard(*options)))
+
+
+def cells(page, table, name):
+    return page.locator(table).get_by_role("row", name=name).locator("td")
+
+
+def states(page):
+    """Return the state and the name of each member."""
+    return page.locator("#table tbody :is(.state, .name)")
+
+
+def test_a_total_outage_shows_no_old_figures_and_ends_with_the_return_of_other_nodes(site):
+    addresses = {name: free_address() for name in "abc"}
+    first = addresses["a"]
+    nodes = [site.node(name, address, [] if name == "a" else [first]) for name, address in addresses.items()]
+    site.caller(first, "price")
+    page = look_at(site, f"--node={first}")
+    expect(page.locator("#detail")).to_have_text("All 3 members answer.")
+    expect(cells(page, "#services", "Shop").nth(1)).to_have_text(POSITIVE)
+    expect(page.locator("#link")).to_have_text("live")
+    check_layout(page, "healthy")
+
+    for node in nodes:
+        node.kill()
+    for _ in ("this tab", "a new tab"):
+        expect(page.locator("#verdict")).to_have_text("No node can be reached.")
+        expect(page.locator("#detail")).to_contain_text(re.compile(r"last seen \d+ (s|min) ago"))
+        expect(page.locator("#link")).to_contain_text("no data for")
+        expect(page.locator("#counts li:visible")).to_have_text(["3 unknown"])
+        expect(cells(page, "#services", "Shop")).to_have_text([DASH] * 9)
+        expect(cells(page, "#table", "unknown b").nth(1)).to_have_text(DASH)
+        expect(page.locator("#methods")).to_be_hidden()
+        page.reload()
+    expect(page.locator("#verdict")).to_have_text("No node can be reached.")
+    check_layout(page, "outage")
+
+    site.node("b", addresses["b"])
+    site.node("c", addresses["c"], [addresses["b"]])
+    expect(states(page)).to_have_text(["alive", "b", "alive", "c"])
+    expect(page.locator("#link")).to_have_text("live")
+    for event in ("lost contact", "has contact again", "b joined|joinedb", "failed or left"):
+        expect(page.locator("#events")).to_contain_text(re.compile(event))
+    check_layout(page, "returned")
+
+
+@pytest.mark.release
+def test_the_cluster_is_found_through_a_member_that_had_left_and_a_seed_that_was_never_a_member(site):
+    first, second, third = (free_address() for _ in range(3))
+    a = site.node("a", first)
+    b = site.node("b", second, [first])
+    page = look_at(site, "--node=a", f"--seed={first}", f"--seed={third}")
+    expect(states(page)).to_have_text(["alive", "a", "alive", "b"])
+    b.terminate()
+    expect(states(page)).to_have_text(["alive", "a", "left", "b"])
+    a.terminate()
+    a.wait()
+    other = site.node("d", second)
+    expect(states(page)).to_have_text(["alive", "d"])
+    other.terminate()
+    other.wait()
+    site.node("e", third)
+    expect(states(page)).to_have_text(["alive", "e"])
+
+
+def test_calls_that_all_time_out_are_all_shown_as_failing(site):
+    address = free_address()
+    site.node("a", address)
+    page = look_at(site, f"--node={address}")
+    site.caller(address, "hang", timeout=0.1)
+    expect(page.locator("#verdict")).to_have_text("100% of the calls to Shop fail.")
+    expect(page.locator("#errors tbody tr")).to_have_text([re.compile(r"Shop\.hangDeadlineExceeded\d+")])
+    check_layout(page, "timeouts")
+
+
+def test_the_slow_method_comes_first_and_its_history_is_one_click_away(site):
+    first = free_address()
+    site.node("a", first)
+    site.node("b", free_address(), [first])
+    page = look_at(site, f"--node={first}")
+    site.caller(first, "price,order")
+    site.caller(first, "search", interval=5)
+    expect(page.locator("#methods tbody th")).to_have_count(3)
+    expect(page.locator("#methods tbody th").first).to_have_text("Shop.search")
+    expect(cells(page, "#methods", "Shop.price")).to_have_text([POSITIVE, "0", *[re.compile(r"^[\d.]{1,5} ms")] * 2])
+    expect(cells(page, "#methods", "Shop.order").nth(1)).to_have_text(POSITIVE)
+    expect(page.locator("#errors tbody tr")).to_have_text([re.compile(r"Shop\.orderSoldOut\d+")])
+
+    page.get_by_role("button", name="Shop.search").click()
+    expect(page.locator("#history-title")).to_have_text("History of Shop.search")
+    # Between the rare calls, the table has the duration of the last one with its age, and the chart has points.
+    earlier = page.locator("#methods tr:has-text('Shop.search') [data-age$=' s ago']")
+    expect(earlier).to_have_text([re.compile(r"\d{3} ms|[\d.]+ s")] * 2)
+    page.wait_for_function(HAS_DURATIONS)
+    check_layout(page, "methods")
+
+
+HAS_DURATIONS = """() => {
+  const canvas = document.querySelectorAll("#charts canvas")[1];
+  const { data } = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
+  return data.some((red, at) => at % 4 === 0 && data[at + 1] - red > 60);  // The grid and the labels are grey.
+}"""
+
+
+@pytest.mark.parametrize("release", [None, pytest.param(RELEASES[-1], marks=pytest.mark.release)])
+def test_a_hung_call_stays_visible_behind_many_streams_and_while_its_node_drains(site, release, tmp_path):
+    if release is not None:
+        unpack_release(release, tmp_path)
+    code = None if release is None else tmp_path
+    first, second = free_address(), free_address()
+    assert site.start("-m", "rpcnet", "agent", "--name=a", f"--bind={first}", code=code).stdout.readline()
+    worker = site.node("b", second, [first], "--drain-timeout=300", code=code)
+    page = look_at(site, f"--node={first}")
+    with rpcnet.ext.sync.connect(second) as connection, ExitStack() as streams:
+        for _ in range(12):
+            next(streams.enter_context(connection.stub(Shop).watch()))
+        site.caller(first, "hang", interval=600)
+        site.caller(first, "price", interval=0.5)
+        hung = page.locator("#oldest").get_by_role("row", name="Shop.hang")
+        expect(hung).to_contain_text("running")
+        expect(page.locator("#methods")).to_contain_text("Shop.price")
+        expect(page.locator("#oldest tbody tr")).to_have_count(10)
+    worker.terminate()
+    expect(page.locator("#verdict")).to_have_text("No node answers for Shop.")
+    age = hung.locator("td").nth(1)
+    for _ in range(2):  # The node still reports the call.
+        expect(age).not_to_have_text(age.inner_text())
+    expect(hung).to_contain_text("running")
+    check_layout(page, "draining")
+
+    worker.kill()
+    expect(page.locator("#counts")).to_contain_text("1 alive")
+    expect(page.locator("#verdict")).to_have_text("No node answers for Shop.")
+    expect(cells(page, "#services", "Shop").first).to_have_text("0")
+
+
+@pytest.mark.release
+def test_a_method_that_has_blocked_its_node_is_named_when_the_node_is_back(site):
+    first, second = free_address(), free_address()
+    site.node("a", first)
+    site.node("b", second, [first])
+    page = look_at(site, f"--node={first}")
+    expect(page.locator("#detail")).to_have_text("All 2 members answer.")
+    with rpcnet.ext.sync.connect(second) as connection, suppress(rpcnet.Unavailable):
+        connection.stub(Shop).block(8)
+    expect(page.locator("#verdict")).to_have_text(re.compile(r"Shop\.block has blocked b for [\d.]+ s\."))
+    expect(page.locator("#events")).to_contain_text("b was blockedby Shop.block")
+    check_layout(page, "blocked")
+
+
+@pytest.mark.release
+@pytest.mark.skipif(sys.platform == "win32", reason="worker processes need POSIX")
+def test_a_worker_process_that_is_blocked_by_its_only_call_is_not_ready(site):
+    address = free_address()
+    site.node("a", address, [], "--workers=2")
+    page = look_at(site, f"--node={address}")
+    expect(page.locator("#pools")).to_contain_text("2 of 2 ready")
+    site.caller(address, "block", interval=600)
+    expect(page.locator("#pools")).to_contain_text("1 of 2 ready, 1 blocked")
+    expect(page.locator("#verdict")).to_have_text("Worker processes of _shop_app:Shop: 1 blocked.")
+    check_layout(page, "worker")
