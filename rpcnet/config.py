@@ -401,15 +401,7 @@ class RpcConfig:
     one user that another user has sent the same data.
     """
     validate_once: bool = attrs.field(default=False, validator=_is_bool)
-    """Whether pydantic validates a request from the gateway only once, and validators get the same input as in FastAPI.
-
-    That input has fields under their aliases, inner models as dicts, and dates as text. Without this setting, the node
-    cannot know which form a validator with ``mode="before"`` expects. It tries several forms, so all validators may run
-    several times.
-
-    With this setting, the node refuses to start if such a validator mentions the name of a field but not its alias,
-    because the validator would never find that field.
-    """
+    """Has no effect, because a request from the gateway is always validated once. Settings files may still have it."""
     max_metadata_bytes: int = attrs.field(default=8192, validator=_between(0, 1 << 20))
     """Largest encoded metadata of a call."""
     propagate_metadata: Collection[str] = attrs.field(default=(), converter=_names, validator=_are_keys)

@@ -93,7 +93,7 @@ INSPECTING_FILES = {
     "rpcnet/_services/markers.py": "warns of decorators without effect",
     "rpcnet/_services/signatures.py": "rejects a decorator that hides a signature",
     "rpcnet/_clients/scatter/code.py": "does not warn of other code if the caller only has a contract",
-    "rpcnet/_json/validator_checks.py": "with `validate_once`, rejects a validator that would miss an alias",
+    "rpcnet/_json/validator_checks.py": "refuses JSON for a validator that would miss an alias",
     "rpcnet/testing/_conformance/balancing.py": "reports what a strategy keeps",
     "rpcnet/_clients/stubs.py": "copies a function of rpcnet itself",
     "rpcnet/_handlers/processes/logs.py": "makes frames for the traceback of a worker process",

@@ -2,7 +2,8 @@
 
 Arguments are sent by position, without the stream. Omitted trailing arguments are not sent, so that the node's own
 defaults apply. An argument that is omitted before a given one leaves a *gap*, which is filled with the default from the
-node's description.
+node's description. That does not work for a default with objects: the node would take its fields for raw input, and
+run the code of their classes a second time.
 """
 
 from __future__ import annotations
@@ -85,6 +86,22 @@ def convert_argument(convert: Callable[[Any, TypeSchema], Any], value: Any, name
         raise invalid.inside(f".{name}") from None
 
 
+def has_named_type(kind: TypeSchema) -> bool:
+    """Return whether a type contains a class or an enum."""
+    return kind.type in ("class", "enum") or any(map(has_named_type, kind.items))
+
+
+def _has_class(kind: TypeSchema) -> bool:
+    return kind.type == "class" or any(map(_has_class, kind.items))
+
+
+def _can_send_default(parameter: FieldSchema) -> bool:
+    """Return whether a parameter's description has a default that means the same as raw input."""
+    if parameter.default is ABSENT:
+        return False
+    return parameter.default in (None, [], {}) or not _has_class(parameter.type)
+
+
 def in_order(given: dict[str, Any], parameters: Sequence[FieldSchema], gap: Any = ABSENT) -> list[Any]:
     """Return arguments in the order of the parameters, without omitted trailing ones.
 
@@ -108,7 +125,7 @@ def in_order(given: dict[str, Any], parameters: Sequence[FieldSchema], gap: Any 
             raise InvalidInput(f"is missing: {show(parameter.type)}", f".{parameter.name}")
         elif number >= last:
             continue  # An omitted trailing argument is not sent. The remaining branches fill a gap.
-        elif parameter.default is not ABSENT:
+        elif _can_send_default(parameter):
             ordered.append(parameter.default)
         elif gap is not ABSENT:
             ordered.append(gap)

@@ -1,4 +1,4 @@
-"""What the codecs of JSON calls have in common, on the node and in the gateway."""
+"""What the codecs for raw input and JSON calls have in common, on the node and in its callers."""
 
 from __future__ import annotations
 

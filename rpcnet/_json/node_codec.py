@@ -51,7 +51,7 @@ import attrs
 from rpcnet._core.codec.bulky import Bulky
 from rpcnet._core.codec.cbor import size_advice
 from rpcnet._core.codec.method_codec import MethodCodec, compile_method
-from rpcnet._core.codec.native import Engine, NativeCodecs
+from rpcnet._core.codec.native import Engine
 from rpcnet._core.codec.scalars import Mismatch
 from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet._core.schemas.schema import describe_type, method_with_names
@@ -61,11 +61,10 @@ from rpcnet.errors import ApplicationError, InvalidArgument, ResourceExhausted
 from rpcnet.service import MethodDefinition, Parameter
 
 from .bodies import DATA, HEAD_BYTES, embed, embedded, read_head
-from .codecs import VariantCodec
+from .input_codec import InputCodec
 from .invalid import InvalidInput
 from .layouts import hidden_fields, json_classes, may_hide
 from .libraries import message_readers, serializer_of, unknown_value, whole_adapter
-from .model_inputs import InputConversions, OnceConversions, is_seen_as_input
 from .readers import PydanticReader
 from .styles import Style
 from .text import json_text, json_text_with_vectors
@@ -84,7 +83,16 @@ _LIKE_REPR = re.compile(r"[\w.]+\(")
 """Matches the start of a text such as ``Overdrawn(balance=3)``."""
 
 
-class NodeCodec(VariantCodec):
+def codec_for(
+    usual: MethodCodec, style: Style | None, *, max_depth: int, max_bytes: int, engine: Engine | None
+) -> InputCodec:
+    """Return the codec for raw input, given the method's ordinary codec. Without a style, results are not JSON."""
+    if style is None:
+        return InputCodec(usual.definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine, usual=usual)
+    return NodeCodec(usual.definition, style, max_depth=max_depth, max_bytes=max_bytes, engine=engine, usual=usual)
+
+
+class NodeCodec(InputCodec):
     """Reads the arguments of JSON calls, and writes their results and errors in one style.
 
     ``usual`` is the method's ordinary codec, if that already exists, so that its classes are not compiled again.
@@ -99,14 +107,11 @@ class NodeCodec(VariantCodec):
         max_bytes: int,
         engine: Engine | None,
         usual: MethodCodec | None = None,
-        validate_once: bool = False,
     ) -> None:
         super().__init__(definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine, usual=usual)
         self._style = style
         self._limit = max_bytes
         self._depth = max_depth
-        self._once = validate_once
-        """The option ``validate_once``; ``model_inputs.py`` explains it."""
         self._compile = functools.partial(compile_method, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
         self._readers: dict[str, Callable[[str | bytes], Any]] = {}
         """The function that reads the JSON text of each parameter, by name."""
@@ -126,32 +131,11 @@ class NodeCodec(VariantCodec):
             raise self._refusal("the arguments are not those of a JSON call")
         _, is_separate = head  # The first item is the style, which this codec already has.
         if not is_separate:  # The arguments are one ordinary list.
-            return self._inputs.arguments.decode(rest)  # type: ignore[no-any-return]
+            return super().decode_arguments(rest)
+        self._require_all_checks()
         # Each argument was encoded separately, as JSON text or as CBOR. `_untyped` only unpacks the list of them. That
         # list lacks omitted trailing arguments, and `map` stops at its end.
         return list(map(self._argument, self.definition.parameters, self._untyped.decode_arguments(rest)))
-
-    @functools.cached_property
-    def _inputs(self) -> MethodCodec:
-        """The codec for arguments and stream items that the caller has already converted.
-
-        This may be ``self``, so callers use its ``arguments`` and ``request``, and not the overridden methods.
-        """
-        return self._for_validators(self.definition) or self
-
-    def _for_validators(self, method: MethodDefinition) -> MethodCodec | None:
-        """Return a codec that gives validators JSON data, as FastAPI does; None if the ordinary codec is enough.
-
-        A pydantic validator with ``mode="before"`` sees raw input. It expects a dict for an inner model, where the
-        ordinary codec would give it an object.
-        """
-        annotations = [method.requests, *(parameter.annotation for parameter in method.parameters)]
-        if not any(is_seen_as_input(annotation, once=self._once) for annotation in annotations):
-            return None
-        conversions = (OnceConversions if self._once else InputConversions)(self._depth, self._limit)
-        native = NativeCodecs(None, conversions, self._depth)  # Without an engine, all decoding is done in Python.
-        method = attrs.evolve(method, result=None, raises=())
-        return MethodCodec(method, conversions, native, max_depth=self._depth, max_bytes=self._limit)
 
     def _argument(self, parameter: Parameter, sent: object) -> object:
         """Decode a separate argument, which is JSON text (str), CBOR (bytes), or omitted (None)."""
@@ -167,7 +151,7 @@ class NodeCodec(VariantCodec):
         """Return the codec for one converted argument, or for one converted item of the stream."""
         if name not in self._single:
             single = attrs.evolve(self.definition, parameters=(Parameter(name, annotation),))
-            self._single[name] = self._for_validators(single) or self._compile(single)
+            self._single[name] = self._for_raw_input(single) or self._compile(single)
         return self._single[name]
 
     def decode_request(self, body: bytes) -> object:
@@ -175,7 +159,7 @@ class NodeCodec(VariantCodec):
         text = embedded(body)
         method = self.definition
         if text is None:
-            return self._inputs.request.decode(body)
+            return super().decode_request(body)
         return self._from_json(method.requests_name, method.requests, text, never_ran=False)
 
     def request_decoder(self) -> Callable[[bytes], object]:
@@ -218,7 +202,7 @@ class NodeCodec(VariantCodec):
         adapter = whole_adapter(annotation, self.definition.written(name))
         depth = self._depth
         if adapter is not None:
-            read = PydanticReader(annotation, adapter, once=self._once).read
+            read = PydanticReader(annotation, adapter).read
             return lambda text: read(_parsed(text, depth))
         if annotation is Forwarded:  # The value is passed on to a worker process, and is only parsed for middleware.
             return lambda text: _parsed(text, depth)

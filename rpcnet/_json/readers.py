@@ -13,6 +13,8 @@ The rules of this file:
   values, while pydantic would use the other.
 * pydantic tries several members of a union, so a recursive union can take it too long (see ``_types/union_work.py``).
   The reader then chooses the members by their ``Literal`` fields, and creates the objects from the inside out.
+* Validators run once, so pydantic normally gets only bare values. Further runs are only needed if pydantic would not
+  choose the named members by itself, which a request for FastAPI could not express.
 * The reader's changes to the data must not disable a check. A validator with ``mode="before"`` sees the raw input, and
   may ignore a finished object or an unexpected key. So such validators must also accept the data in the form that
   FastAPI would give them: with aliases, and with bare members.
@@ -26,7 +28,7 @@ import collections
 import enum
 import functools
 import types
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from rpcnet._core.codec.collisions import MAX_COLLISIONS, check_elements, check_keys
@@ -39,10 +41,10 @@ from rpcnet._types.input_keys import copied_data, has_ambiguous_keys, input_keys
 from rpcnet._types.iterables import with_lists
 from rpcnet._types.levels import Annotation, sent_literal
 from rpcnet._types.models import explain, is_typed_dict
-from rpcnet._types.pydantic_kinds import is_root_model
+from rpcnet._types.pydantic_kinds import field_reader, is_root_model
 from rpcnet._types.spellings import Spellings
 from rpcnet._types.union_work import TOO_DEEP, with_shared_limit, with_work_limit
-from rpcnet._types.validator_runs import differing_paths, isolated
+from rpcnet._types.validator_runs import differing_paths
 
 from .layouts import Layout, layout_of
 from .libraries import adapter_of, pydantic
@@ -54,6 +56,8 @@ class _Create(enum.Enum):
 
     NONE = enum.auto()
     """For no member. Named members only lose their names."""
+    PLAIN = enum.auto()
+    """For the named members that contain no class, such as a date, and so run no code of the application."""
     MISTAKEN = enum.auto()
     """For the named members whose bare value pydantic would take for another member."""
     NAMED = enum.auto()
@@ -70,8 +74,9 @@ class PydanticReader:
 
         case                                            pydantic validates             _Create
         the data has no named member                    the data as it is              -
-        named members; no validator sees raw input      one form                       NAMED
-        named members; a validator sees raw input       two forms, if they differ      NONE and MISTAKEN
+        named members that pydantic chooses by itself   the bare form                  NONE or PLAIN
+        other members; no validator sees raw input      one form                       NAMED
+        other members; a validator sees raw input       two forms, if they differ      NONE and MISTAKEN
         one of the above exceeded the limit on work     one form, in a second attempt  BY_LITERALS
 
     There is no second attempt if a validator sees the raw input of a union.
@@ -81,12 +86,10 @@ class PydanticReader:
         adapter: pydantic's ``TypeAdapter`` for the annotation.
         is_converted: whether the gateway has already converted the request, and ``model_inputs.py`` has turned it into
             JSON data again. In such data, fields have only their names, and the types and hashes have been checked.
-        once: whether validators may run only once for a request; see ``RpcConfig.validate_once``.
     """
 
-    def __init__(self, annotation: Any, adapter: Any, *, is_converted: bool = False, once: bool = False) -> None:
-        make_validator = functools.partial(_Validator, is_converted=is_converted, once=once)
-        self._once = once
+    def __init__(self, annotation: Any, adapter: Any, *, is_converted: bool = False) -> None:
+        make_validator = functools.partial(_Validator, is_converted=is_converted)
         self._described = describe(annotation)
         self._validator = make_validator(adapter)
         self._is_converted = is_converted
@@ -161,6 +164,14 @@ class PydanticReader:
 
     def _validate_with_names(self, data: Any) -> Any:
         """Validate data that has named members, without hiding the raw values from validators."""
+        # With a limit on its work, pydantic is spared the choice if no validator can tell.
+        prefers_objects = self._validator.is_limited and not self._schemas_seen_raw
+        if not prefers_objects and self._are_members_distinct(data):
+            create = _Create.NONE if self._schemas_seen_raw else _Create.PLAIN
+            result = self._validate_bare(data, create)
+            if self._has_named_members(result, data, self._described):
+                return result
+
         if not self._schemas_seen_raw:  # No validator could tell that the named members are already objects.
             return self._validator(self._replace_members(data, self._described, _Create.NAMED))
 
@@ -186,6 +197,70 @@ class PydanticReader:
                     "validators give another result without the name of a member; give its union a discriminator"
                 )
         return exact_result
+
+    def _validate_bare(self, data: Any, create: _Create) -> Any:
+        """Validate a copy of the data without its names. An error is about a named member, and not about another."""
+        named = {container[0] for container in containers_in(data) if self._is_named(container)}
+        bare = self._replace_members(copied_data(data), self._described, create)
+        return self._validator(bare, other_members=self._names - named)
+
+    def _are_members_distinct(self, data: Any) -> bool:
+        """Return whether the keys of each named object tell it from the other members of its union."""
+        for container in containers_in(data):
+            if self._is_named(container) and type(container[1]) is dict:
+                tag, fields = container
+                unions = (members for members in self._members.values() if tag in members)
+                others = (member for members in unions for name, member in members.items() if name != tag)
+                if any(self._fits_keys(fields, describe(member)) for member in others):
+                    return False
+        return True
+
+    def _fits_keys(self, data: dict[Any, Any], member: Annotation) -> bool:
+        """Return whether a dict has all required fields of a class, no unknown fields, and fitting literals."""
+        if member.form is not Form.CLASS or is_root_model(member.type):
+            return False  # Whether pydantic chooses such a member only shows in its result.
+        known = set[str]()
+        for name, field in self._layout(member).fields.items():
+            keys = (name, *field.aliases)
+            if not field.field.is_optional and data.keys().isdisjoint(keys):
+                return False
+            known.update(keys)
+        return data.keys() <= known and self._fits_literals(data, member)
+
+    def _has_named_members(self, value: Any, data: Any, described: Annotation) -> bool:
+        """Return whether a validated value certainly has the members of unions that its data has named."""
+        if type(data) not in _CONTAINER_FORMS or not any(map(self._is_named, containers_in(data))):
+            return True
+        if described.form is Form.UNION:
+            member = self._members.get(described, {}).get(data[0]) if self._is_named(data) else None
+            # Members such as list[Cat] and list[Dog] have the same class, so the class does not tell which was chosen.
+            possible = [option for option in described.arguments if type(value) in runtime_types(option)]
+            if member is None:
+                return len(possible) == 1 and self._has_named_members(value, data, describe(possible[0]))
+            is_typed_dict_member = type(value) is dict and describe(member).form is Form.CLASS  # It has no class.
+            is_chosen = member in possible and (len(possible) == 1 or is_typed_dict_member)
+            return is_chosen and self._has_named_members(value, data[1], describe(member))
+        if described.form is Form.CLASS and is_root_model(described.type):
+            return self._has_named_members(getattr(value, "root", None), data, describe(root_of(described)))
+        annotation_at = self._annotations(described, type(data))
+        steps = data.items() if type(data) is dict else enumerate(data)
+        values = self._inner_values(value, data, described)
+        return len(values) == len(data) and all(
+            self._has_named_members(inner_value, inner, describe(annotation))
+            for inner_value, (step, inner) in zip(values, steps, strict=True)
+            if (annotation := annotation_at(step)) is not None
+        )
+
+    def _inner_values(self, value: Any, data: Any, described: Annotation) -> list[Any]:
+        """Return what has become of each item of a list or dict in its validated value; empty if that is unknown."""
+        if described.form is Form.CLASS and type(data) is dict:
+            fields = self._layout(described).fields.items()
+            names = {} if self._is_converted else {alias: name for name, field in fields for alias in field.aliases}
+            read = value.get if type(value) is dict else functools.partial(field_reader(type(value)), value)
+            return [read(names.get(key, key), None) for key in data]
+        if isinstance(value, dict):
+            return list(value.values())
+        return list(value) if isinstance(value, (list, tuple, collections.deque)) else []
 
     def _check_hashes(self, data: Any) -> None:
         """Raise an error if the data could become a set or dict in which too many keys have the same hash.
@@ -296,11 +371,13 @@ class PydanticReader:
             return data  # The object would be a dict too, which pydantic would validate a second time.
         if create is _Create.NONE:
             return data
+        if create is _Create.PLAIN and any(part.form is Form.CLASS for part in parts(member)):
+            return data
         if create is _Create.MISTAKEN and not self._is_mistaken(data, member, union):
             return data  # pydantic chooses this member without help.
-        if self._once and create is _Create.NAMED and self._is_evident(data, member, union):
-            # pydantic would give the object to the validators of its class a second time, which `once` forbids. The
-            # bare value suffices, because its `Literal` fields leave pydantic no other choice.
+        if create is _Create.NAMED and self._is_evident(data, member, union):
+            # pydantic would give the object to the validators of its class a second time. The bare value suffices,
+            # because its `Literal` fields leave pydantic no other choice.
             return data
         return self._validator_for(member)(data)
 
@@ -380,9 +457,8 @@ class _Validator:
     The arguments have the same meaning as for :class:`PydanticReader`.
     """
 
-    def __init__(self, adapter: Any, *, is_converted: bool, once: bool) -> None:
+    def __init__(self, adapter: Any, *, is_converted: bool) -> None:
         all_parts = list(schema_parts(adapter.core_schema))
-        self._once = once
         validate = with_work_limit(adapter.validator.validate_python, all_parts)
         # Converted data has only names. If one field's alias is another field's name, aliases would mix the two up.
         self._by_alias = not (is_converted and has_ambiguous_keys(all_parts))
@@ -396,19 +472,15 @@ class _Validator:
         """The names and aliases in the schema; None if no validator could see which of the two the data uses."""
         self._is_converted = is_converted
 
-    def __call__(self, data: Any) -> Any:
+    def __call__(self, data: Any, other_members: Collection[str] = ()) -> Any:
+        """Validate data. Errors about the ``other_members`` of unions are only reported if there is no other error."""
         try:
             if self._keys is None:
                 return self._validate(data, by_alias=self._by_alias, by_name=True)
             # A validator may look for a field under its name or under its alias. `Spellings` translates the keys.
-            # With `once`, there is a single run, with aliases. Otherwise `validated` may try both spellings.
-            if self._once:
-                return Spellings(self._keys, self._validate_eagerly, data, is_by_name=self._is_converted).with_aliases()
-            # Converted data may contain objects, which one run must not modify for the next.
-            validate = isolated(self._validate_eagerly, data) if self._is_converted else self._validate_eagerly
-            return Spellings(self._keys, validate, data, is_by_name=self._is_converted).validated()
+            return Spellings(self._keys, self._validate_eagerly, data, is_by_name=self._is_converted).with_aliases()
         except ValueError as error:
-            place, problem = explain(error)
+            place, problem = explain(error, other_members)
             raise Mismatch(problem, place) from None
 
     def _validate_eagerly(self, data: Any, **options: Any) -> Any:

@@ -1,99 +1,61 @@
-"""Examines the validators of a service when its node starts, because of ``RpcConfig.validate_once``.
+"""Finds validators whose checks would be skipped for the input of a gateway or of ``rpcnet call``.
 
-A pydantic validator that sees the raw input may look for the name of a field or for its alias. By default, a node
-validates a request from the gateway in several forms to satisfy both. With ``validate_once``, it uses only aliases.
+A pydantic validator that sees such input gets the aliases of fields, as in FastAPI, and not their names.
 
 The rules of this file:
 
-* With the setting, a validator that looks for the name of an aliased field would silently skip its check, so the node
-  refuses to start. To find such a validator, this file searches its code for string constants, and also the functions
-  and constants that the code refers to. A name that is computed at run time is not found.
-* Without the setting, a warning names the classes whose validators may run several times for one request.
+* A validator that looks for the name of an aliased field would silently skip its check, so the node refuses these
+  requests for its method. Stubs can still call the method, because the node also tries the names for their objects.
+* To find such a validator, this file searches its code for string constants, and also the functions and constants that
+  the code refers to. A name that is computed at run time is not found.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dis
 import functools
 import inspect
 import itertools
-import logging
-import os
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from types import CellType, CodeType, FunctionType
 from typing import Any
 
-from rpcnet._types.annotations import fields_of, parts
+from rpcnet._types.annotations import parts
 from rpcnet._types.constraints import for_pydantic
 from rpcnet._types.core_schemas import CoreSchema, Schema, field_schemas, gets_input, input_paths, schema_parts
 from rpcnet._types.forms import Form
-from rpcnet._types.input_keys import input_keys
-from rpcnet._types.levels import Annotation, show, strip
+from rpcnet._types.levels import show, strip
 from rpcnet._types.pydantic_kinds import has_validator
 from rpcnet._util.introspection import signature_of
-from rpcnet.errors import ConfigError
-from rpcnet.service import ServiceDefinition
+from rpcnet.service import MethodDefinition
 
-from .libraries import adapter_of, has_validator_methods, pydantic
+from .libraries import adapter_of, needs_objects, pydantic
 from .model_inputs import checked_as_data, fields_seen_as_input
 
-log = logging.getLogger("rpcnet.rpc")
-_MAX_NAMED = 5
-"""The warning names at most this many classes."""
 _MAX_STEPS = 10
 """How far the search goes from a validator: each function, closure, list or dict on the way to a string is one step."""
 
 
-def check_validators(definition: ServiceDefinition, *, once: bool) -> None:
-    """Warn of repeated validation; with ``once``, raise ``ConfigError`` for a validator that would miss its field."""
-    methods = definition.methods.values()
-    annotations = [parameter.annotation for method in methods for parameter in method.parameters]
-    annotations += [method.requests for method in methods if method.requests is not None]
+def skipped_checks(method: MethodDefinition) -> Iterator[str]:
+    """Yield a message with the remedy for each check of a method that raw input would skip."""
+    annotations = [parameter.annotation for parameter in method.parameters]
+    if method.requests is not None:
+        annotations.append(method.requests)
     classes = dict.fromkeys(part for annotation in annotations for part in parts(annotation) if part.form is Form.CLASS)
     # Validators may also be outside of classes, as in Annotated[User, BeforeValidator(check)].
     outside = [checked for annotation in annotations for checked in checked_as_data(annotation)]
-    if once:
-        # Only check the classes with a validator that sees the raw input. Other validators never see an alias.
-        for annotation in (*(part.type for part in classes if fields_seen_as_input(part)), *outside):
-            _check_keys(definition.name, annotation)
-        return
-    if os.environ.get("RPCNET_WORKER_INDEX", "0") != "0":  # In a pool of worker processes, only the first one warns.
-        return
-    repeated = itertools.chain((part.type for part in classes if _is_repeated(part)), map(strip, outside))
-    # Take one class more than the warning names, to know whether it must add "and other classes".
-    if names := list(dict.fromkeys(map(show, itertools.islice(repeated, _MAX_NAMED + 1)))):
-        log.warning(
-            "%s: a request through the gateway may run the validators and default factories of %s several times; "
-            "set RpcConfig(validate_once=True) to run them once, as in FastAPI",
-            definition.name,
-            ", ".join(names[:_MAX_NAMED]) + (" and other classes" if names[_MAX_NAMED:] else ""),
-        )
+    # Only check the classes with a validator that sees the raw input. Other validators never see an alias.
+    for annotation in (*(part.type for part in classes if fields_seen_as_input(part)), *outside):
+        yield from _missed_fields(annotation)
+    for annotation in outside:
+        if needs_objects(for_pydantic(annotation)):  # pydantic validates the whole value, and would ignore `Meta`.
+            yield f"{show(strip(annotation))} has both a validator and msgspec's Meta; write pydantic's Field for Meta"
 
 
-def _is_repeated(described: Annotation) -> bool:
-    """Return whether a class's validators may run several times, because they see input that has two forms.
-
-    A key may be a name or an alias, and a value such as a date or an inner model may be JSON data or an object.
-    """
-    # Find the fields whose raw input a validator sees. `has_validator` is true for pydantic's own classes, such as
-    # models, even if the application has written no validator for them.
-    if has_validator(described.type):
-        seen: Collection[str] = fields_seen_as_input(described)
-    else:  # A plain class has no core schema before the first request from a gateway, so all of its fields count.
-        seen = fields_of(described) if has_validator_methods(described.type) else ()
-    if not seen:
-        return False
-    # Do the values have two forms? A LEAF is a type without parts that JSON lacks, such as a date or a UUID.
-    forms = (part.form for name in seen for part in parts(fields_of(described)[name].annotation))
-    if any(form in (Form.CLASS, Form.ENUM, Form.LEAF) for form in forms):
-        return True
-    # Do the keys have two forms? `input_keys` returns None if no validator could see an alias.
-    return has_validator(described.type) and input_keys(CoreSchema(described.type.__pydantic_core_schema__)) is not None
-
-
-def _check_keys(service: str, annotation: Any) -> None:
-    """Raise ``ConfigError`` if a validator in an annotation mentions the name of a field, but none of its aliases."""
+def _missed_fields(annotation: Any) -> Iterator[str]:
+    """Yield a message if a validator in an annotation mentions the name of a field, but none of its aliases."""
     try:
         is_model = isinstance(annotation, type) and has_validator(annotation)
         root = annotation.__pydantic_core_schema__ if is_model else adapter_of(for_pydantic(annotation)).core_schema
@@ -109,10 +71,10 @@ def _check_keys(service: str, annotation: Any) -> None:
             continue
         for name, aliases in _aliases_below(schema, part).items():
             if name in strings and strings.isdisjoint(aliases):
-                raise ConfigError(
-                    f"{service}: {getattr(function, '__qualname__', 'a validator')} in {show(strip(annotation))} "
-                    f"mentions the field {name!r} but not its alias {aliases[0]!r}, and with validate_once it only "
-                    'gets the alias; look that up, or use the mode "after"'
+                yield (
+                    f"{getattr(function, '__qualname__', 'a validator')} in {show(strip(annotation))} mentions the "
+                    f"field {name!r} but not its alias {aliases[0]!r}, and only gets the alias from JSON; look up the "
+                    'alias too, or write mode="after"'
                 )
 
 
@@ -177,7 +139,7 @@ def _references(value: Any, owner: Any) -> Iterator[Any]:
         # Search a function's closure, defaults and constants. The standard library is not searched.
         yield from (*(value.__closure__ or ()), *(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
         codes = list(_codes_in(value.__code__))
-        yield from (constant for code in codes for constant in code.co_consts)
+        yield from (constant for code in codes for constant in _constants_of(code, value.__globals__))
         # `co_names` mixes the names of globals and of attributes, so try each name as both.
         for name in (name for code in codes for name in code.co_names):
             yield value.__globals__.get(name)
@@ -185,6 +147,25 @@ def _references(value: Any, owner: Any) -> Iterator[Any]:
             # then count as mentioned by the validator.
             if not name.startswith(("__", "model_")):
                 yield inspect.getattr_static(owner, name, None)
+
+
+def _constants_of(code: CodeType, module_names: dict[str, Any]) -> list[Any]:
+    """Return the constants of some code, without the keywords of calls such as ``User(is_admin=True)``.
+
+    Those keywords create an object, and look nothing up. Others count, as in ``data.update(is_admin=False)``.
+    """
+    named = (module_names.get(name) for name in code.co_names)
+    classes = [cls for cls in named if isinstance(cls, type) and hasattr(cls, "__pydantic_fields__")]
+    if not classes:
+        return list(code.co_consts)
+    of_constructors = []
+    for instruction, following in itertools.pairwise(dis.get_instructions(code)):
+        loads_keywords = instruction.opname == "KW_NAMES" or following.opname == "CALL_KW"  # the latter since 3.13
+        if loads_keywords and instruction.arg is not None:
+            keywords = code.co_consts[instruction.arg]
+            if any(set(keywords) <= vars(cls).get("__pydantic_fields__", {}).keys() for cls in classes):
+                of_constructors.append(keywords)
+    return [constant for constant in code.co_consts if type(constant) is not tuple or constant not in of_constructors]
 
 
 def _codes_in(code: CodeType) -> Iterator[CodeType]:

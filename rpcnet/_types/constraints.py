@@ -14,7 +14,7 @@ The rules of this file:
 * A constraint that cannot be checked, for example because its library is missing, makes the annotation unsupported.
 * A constraint on a union applies to each member except None.
 * A validator may return another value than it got, for example a stripped string. For an argument, the handler gets
-  that value, as in FastAPI. Results and the fields of objects are only checked, and arrive as they were sent.
+  that value, as in FastAPI. Results and the fields of finished objects are only checked, and arrive as they were sent.
 * Metadata that describes how to parse JSON, such as ``Base64Bytes``, is ignored, because values arrive in their own
   types.
 """
@@ -72,6 +72,8 @@ class Constraint:
     """The constraints as the annotation has them."""
     apply: Callable[[Any], Any]
     """Returns the value to use; raises the error of the library if the value is invalid."""
+    convert: Callable[[Any], Any] = attrs.field(default=attrs.Factory(lambda self: self.apply, takes_self=True))
+    """Like ``apply``, but always returns what the validators return. This is for raw input, as from a gateway."""
 
     def __repr__(self) -> str:
         return ", ".join(map(repr, self.metadata))
@@ -202,12 +204,15 @@ def _or_default(annotation: Any, default: Any) -> Any:
         return annotation
     (constraint,) = constraints_of(annotation)  # The rewrite has merged the constraints of each type into one.
 
-    def apply(value: Any) -> Any:
+    def unless_default(check: Callable[[Any], Any], value: Any) -> Any:
         # The types must match, because `False == 0`. But a parameter such as `float = 0` gets its default as 0.0.
         is_alike = type(value) is type(default) or (type(value), type(default)) == (float, int)
-        return value if is_alike and value == default else constraint.apply(value)
+        return value if is_alike and value == default else check(value)
 
-    return Annotated[annotation.__origin__, Constraint(constraint.metadata, apply)]  # `__origin__` is the bare type.
+    apply = functools.partial(unless_default, constraint.apply)
+    convert = functools.partial(unless_default, constraint.convert)
+    bare_type = annotation.__origin__
+    return Annotated[bare_type, Constraint(constraint.metadata, apply, convert)]
 
 
 def _plain(annotation: Any) -> Any:
@@ -353,13 +358,17 @@ class _Rewriter:
                 return None
             remedy = "install the library that checks them" if isinstance(error, ImportError) else "correct them"
             raise Unsupported(f"the constraints of {self._where} cannot be checked ({error}); {remedy}") from None
-        converts = self._converts
 
-        def apply(value: Any) -> Any:
-            validated = functools.reduce(lambda value, step: step(value), steps, value)
-            return validated if converts else value
+        def convert(value: Any) -> Any:
+            for step in steps:
+                value = step(value)
+            return value
 
-        return Constraint(checks, apply)
+        def only_check(value: Any) -> Any:
+            convert(value)
+            return value
+
+        return Constraint(checks, convert if self._converts else only_check, convert)
 
 
 def _or_plain(rewritten: Any | None, annotation: Any) -> Any:
@@ -380,16 +389,18 @@ def _either(plain: Any, members: list[Any]) -> Any:
     if len(constraints) < len(members):
         return plain  # One of the members accepts every value of the type.
 
-    def apply(value: Any) -> Any:
-        for constraint in constraints[:-1]:
+    def first_accepting(checks: list[Callable[[Any], Any]], value: Any) -> Any:
+        for check in checks[:-1]:
             try:
-                return constraint.apply(value)
+                return check(value)
             except Exception:  # noqa: BLE001, S112 - the next may accept it
                 continue
-        return constraints[-1].apply(value)
+        return checks[-1](value)
 
     metadata = tuple(item for constraint in constraints for item in constraint.metadata)
-    return Annotated[plain, Constraint(metadata, apply)]
+    apply = functools.partial(first_accepting, [constraint.apply for constraint in constraints])
+    convert = functools.partial(first_accepting, [constraint.convert for constraint in constraints])
+    return Annotated[plain, Constraint(metadata, apply, convert)]
 
 
 def _msgspec_check(kind: Any, meta: Any) -> Callable[[Any], Any]:

@@ -29,7 +29,7 @@ import sys
 import types
 import typing
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 import attrs
@@ -301,19 +301,27 @@ def _enum_number(annotation: Any) -> Callable[[Any], Any] | None:
     return number
 
 
-def explain(error: Exception) -> tuple[str, str]:
+def explain(error: Exception, other_members: Collection[str] = ()) -> tuple[str, str]:
     """Return the place and the reason from an error that rejects an object, such as ``(".items[0]", "too long")``.
 
-    pydantic's own message would show the values, which may be secret.
+    pydantic's own message would show the values, which may be secret. pydantic reports an error for each
+    member of a union. ``other_members`` are the names of the members that the data was not meant for.
     """
     if isinstance(error, RecursionError):
         return "", f"it {CYCLE}"
     library = type(error).__module__.partition(".")[0]
     if library == "pydantic_core" and hasattr(error, "errors"):
-        first = error.errors(include_url=False, include_context=False, include_input=False)[0]
+        details = error.errors(include_url=False, include_context=False, include_input=False)
+        first = next((detail for detail in details if not _leads_through(detail["loc"], other_members)), details[0])
         steps = (f".{step:.40}" if isinstance(step, str) else f"[{step}]" for step in first["loc"])
         return "".join(steps), first["msg"].removeprefix("Value error, ")
     if library == "msgspec":
         problem, _, place = str(error).partition(" - at `$")
         return place.removesuffix("`"), problem
     return "", str(error)
+
+
+def _leads_through(location: Iterable[object], members: Collection[str]) -> bool:
+    """Return whether the location of a pydantic error is inside one of these members of a union."""
+    # The step for a member is its name, or a text such as "function-after[check(), Card]".
+    return any(str(step).rstrip("]").rpartition(" ")[2] in members for step in location)

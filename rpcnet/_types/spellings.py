@@ -26,7 +26,7 @@ are looked up, which only a validator has a reason to do. For the example::
     probe, watching aliases   {"isAdmin"*: True, "is_admin": True}    a validator *asks* for "isAdmin"
 
 The validator asks for the alias, so the run with aliases is right about this field, and ``User()`` is returned.
-``pydantic_classes.py`` and ``_json/readers.py`` use this file for classes with such validators.
+``pydantic_classes.py`` does this for the objects that stubs send. JSON only gets the run with aliases, as in FastAPI.
 
 The rules of this file:
 
@@ -219,7 +219,7 @@ class Spellings:
         self._aliased = keys.renamed(data, is_by_name=is_by_name, keeps_names=False)
         """The input for the run with aliases."""
         self._named = keys.renamed(data, is_by_name=True, keeps_names=True) if is_by_name else data
-        """The input for the run with names. JSON data keeps the keys that the caller has sent."""
+        """The input for the run with names, which JSON data does not get."""
         self._reads_both = keys.takes_names and (keys.has_custom_init or (keys.has_wrap and _is_old_pydantic()))
         """Whether pydantic itself reads both spellings in a probe, so that a single lookup proves nothing.
 

@@ -1,8 +1,8 @@
 """Compares the results that pydantic's validators have produced for one request in two forms.
 
-rpcnet sometimes validates a request twice, because it cannot know which form of input a validator expects: with aliases
-or with names (``spellings.py``), as JSON data or as objects (``_json/model_inputs.py``). Each validation is a *run*,
-and its *outcome* is an object or an exception.
+rpcnet sometimes validates a value twice, because it cannot know which form of input a validator expects: the object of
+a stub with aliases or with names (``spellings.py``), and a member of a union with or without its name
+(``_json/readers.py``). Each validation is a *run*, and its *outcome* is an object or an exception.
 
 It is not enough to see which run raises an error, because a check may also remove or overwrite a value. The run in
 which the check missed that value must not provide the result. So :func:`differences` compares the two results with each
@@ -147,17 +147,6 @@ def error_types(result: Any) -> set[str]:
     if not isinstance(result, Exception):
         return set()
     return {error["type"] for error in error_details(result)} or {type(result).__name__}
-
-
-def checked_result(usual: Any, other: Any, sent: Any) -> Any:
-    """Choose between the results of two runs, and prefer the run in which validators have checked the data.
-
-    That is ``other`` if validators have changed the ``sent`` data only in that run. Otherwise it is ``usual``.
-    """
-    changes = [difference.changes() for difference in differences(usual, other, sent)]
-    usual_has_changed = any(in_usual for in_usual, _ in changes)
-    other_has_changed = any(in_other for _, in_other in changes)
-    return other if other_has_changed and not usual_has_changed else usual
 
 
 def differing_paths(first: Any, second: Any) -> set[tuple[Any, ...]]:

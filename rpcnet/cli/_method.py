@@ -28,7 +28,8 @@ from rpcnet._clients.remote_methods import remote_method
 from rpcnet._core.schemas.contracts import described_service
 from rpcnet._core.schemas.schema import MethodSchema, TypeSchema, every_type
 from rpcnet._core.schemas.wire_forms import Side
-from rpcnet._json.arguments import arguments
+from rpcnet._json.arguments import arguments, has_named_type
+from rpcnet._json.command_codec import input_contract
 from rpcnet._json.descriptions import Unreadable, read_method, read_service
 from rpcnet._json.styles import Style
 from rpcnet._json.values import InvalidInput, Values, plain, read_json
@@ -128,7 +129,11 @@ class _ValuesWithMessages(Values):
 def _contract_and_values(description: Mapping[str, Any], method: MethodSchema) -> tuple[type, Values]:
     """Return a service class that has the method, and the converter between its values and JSON."""
     if not any(kind.message for kind in every_type(method)):
-        return described_service(description), Values(method, frames=_frame_readers(method))
+        # Only objects need the mark for raw input. Without it, `rpcnet bench` measures the code path of a stub.
+        inputs = [parameter.type for parameter in method.parameters]
+        takes_objects = any(map(has_named_type, filter(None, (*inputs, method.requests))))
+        contract = input_contract(description) if takes_objects else described_service(description)
+        return contract, Values(method, frames=_frame_readers(method))
     from rpcnet._json.gateway_codec import inputs_with_messages, json_contract  # noqa: PLC0415 - rarely needed
 
     # The method has protobuf messages, so use the gateway's kind of contract, which sends them as JSON. With `parses`,

@@ -385,3 +385,17 @@ def test_certificates_can_be_used_instead_of_a_secret(run: Runner, tmp_path: Pat
         assert run(
             "call", "--node", "printer", call[3], "--seed", server.address, *files_of(authority, tmp_path, "chief")
         ).value
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [(), ("--workers", "1")])
+def test_the_code_of_classes_runs_once_on_the_arguments(run: Runner, options: tuple[str, ...]) -> None:
+    with serving(*options, application="_signups:Signups") as server:
+        call = ("call", "--node", server.address)
+        signup = '{"password": "a", "is_admin": true}'
+        assert run(*call, "Signups.register", f"signup={signup}").value == "hash of a, False"
+        assert run(*call, "Signups.register_all", stdin=signup.encode()).value == ["hash of a"]
+        assert run(*call, "Signups.register").value == "hash of guest, False"
+        assert "signup: must be given too" in run(*call, "Signups.register", "times=2").complained
+        tickets = [run(*call, "Signups.open", 'ticket={"full_name": " Ada"}').value for _ in range(2)]
+        assert [(ticket["number"], ticket["full_name"]) for ticket in tickets] == [(1, "Ada"), (2, "Ada")]

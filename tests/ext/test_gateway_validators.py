@@ -178,40 +178,11 @@ class Classes:
 @in_both_styles
 @pytest.mark.parametrize("seed", range(40))
 @in_asyncio
-async def test_generated_validators_see_and_refuse_what_they_do_in_fastapi(seed, style):
-    classes, statuses = Classes(random.Random(seed), style), set()
-    kinds, seen = [classes.cls(depth) for depth in (0, 0, 1, 1, 2, 2)], classes.seen
-    service, app = service_of([cls for cls, _ in kinds], seen)
-    async with site(service, style) as (http, _), client_of(app) as reference:
-        for number, (_, make) in 6 * list(enumerate(kinds)):
-            aliased, spelled = make()
-            seen.clear()
-            theirs = await reference.post(f"/Users/m{number}", json={"value": aliased})
-            expected = seen.copy()
-            seen.clear()
-            ours = await http.post(f"/Users/m{number}", json={"value": spelled})
-            assert (theirs.status_code, ours.status_code) in ((200, 200), (422, 400)), (spelled, ours.text)
-            if ours.is_success:
-                assert [one for one in expected if one not in seen] == [], spelled
-                assert seen[-1] == expected[-1], spelled  # what the handler got
-            else:
-                assert "no administrators" in ours.text
-            if style == "fastapi" and ours.is_success:
-                seen.clear()
-                await call(http, f"/Users/m{number}", value=aliased)
-                assert seen == expected
-            statuses.add(ours.status_code)
-    assert statuses == {200, 400}
-
-
-@in_both_styles
-@pytest.mark.parametrize("seed", range(40))
-@in_asyncio
-async def test_with_validate_once_generated_validators_run_exactly_as_in_fastapi(seed, style):
-    classes, config = Classes(random.Random(seed), style), rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(validate_once=True))
+async def test_generated_validators_run_exactly_as_in_fastapi(seed, style):
+    classes = Classes(random.Random(seed), style)
     kinds, seen = [classes.cls(depth) for depth in (0, 1, 2, 2)], classes.seen
     service, app = service_of([cls for cls, _ in kinds], seen)
-    async with site(service, style, config=config) as (http, _), client_of(app) as reference:
+    async with site(service, style) as (http, _), client_of(app) as reference:
         for number, (_, make) in 4 * list(enumerate(kinds)):
             aliased, spelled = make()
             seen.clear()
@@ -221,6 +192,7 @@ async def test_with_validate_once_generated_validators_run_exactly_as_in_fastapi
             ours = await http.post(f"/Users/m{number}", json={"value": spelled})
             assert (theirs.status_code, ours.status_code) in ((200, 200), (422, 400)), (spelled, ours.text)
             assert seen == expected, spelled
+            assert ours.is_success or "no administrators" in ours.text
 
 
 class Guarded(BaseModel, alias_generator=to_camel, arbitrary_types_allowed=True):
@@ -237,21 +209,20 @@ def guarded(annotation):
 
 @pytest.mark.slow
 @in_both_styles
-@pytest.mark.parametrize("checked", ["userRole", "user_role"])
 @pytest.mark.parametrize("look_up", [dict.get, dict.__getitem__])
 @in_asyncio
-async def test_a_class_that_takes_names_too_is_checked_in_both_spellings(style, checked, look_up):
+async def test_a_class_that_takes_names_too_is_checked_in_both_spellings(style, look_up):
     class Both(BaseModel, alias_generator=to_camel, populate_by_name=True):
         user_role: str
 
         @model_validator(mode="before")
         @classmethod
         def check(cls, data):
-            no_admin(look_up(data, checked))
+            no_admin(look_up(data, "userRole"))
             return data
 
     async with site(service_of([Both], received := [])[0], style) as (http, _):
-        for key in (checked, "user_role"):
+        for key in ("userRole", "user_role"):
             await call(http, "/Users/m0", value={key: "guest"})
             assert received.pop().user_role == "guest"
             assert "no administrators" in await refusal(http, "/Users/m0", value={key: "admin"})
@@ -301,34 +272,14 @@ def without_role(data, key="userRole"):
 
 @pytest.mark.slow
 @in_both_styles
-@pytest.mark.parametrize("key", ["userRole", "user_role"])
 @in_asyncio
-async def test_a_value_that_is_removed_or_overwritten_in_one_spelling_does_not_arrive(style, key):
-    checks = (lambda data: without_role(data, key), lambda data: data | {key: "guest"})
+async def test_a_value_that_is_removed_or_overwritten_under_its_alias_does_not_arrive(style):
+    checks = (without_role, lambda data: data | {"userRole": "guest"})
     classes = [checked_by(check, populate_by_name=True) for check in checks]
     async with site(service_of(classes, received := [])[0], style) as (http, _):
         for path in ("/Users/m0", "/Users/m1"):
             await call(http, path, value={"user_role": "admin"})
             assert received.pop().user_role is Role.GUEST
-
-
-@in_both_styles
-@in_asyncio
-async def test_an_error_only_counts_as_a_missed_key_if_the_other_spelling_cures_it(style):
-    def needs_name(data):
-        if data.get("user_role") != "guest":
-            raise ValueError("only guests")
-        return data
-
-    def looks_up(data):
-        return {"guest": data}[data.get("userRole", "guest")]
-
-    classes = [checked_by(check, populate_by_name=True, extra="forbid") for check in (needs_name, looks_up)]
-    classes += [checked_by(looks_up), checked_by(lambda data: no_admin(data["user_role"]) and data)]
-    async with site(service_of(classes, [])[0], style) as (http, _):
-        for number in range(len(classes)):
-            await call(http, f"/Users/m{number}", value={"user_role": "guest"})
-            await refusal(http, f"/Users/m{number}", value={"user_role": "admin"})
 
 
 @in_both_styles
@@ -368,23 +319,6 @@ async def test_a_validator_outside_a_model_sees_json_data(style):
             assert "no administrators" in await refusal(http, f"/Users/m{number}", value=value("admin"))
 
 
-@in_asyncio
-async def test_a_validator_of_a_parameter_may_rely_on_objects_in_the_default_style():
-    def demoted(account):
-        return account.model_copy(update={"user_role": Role.GUEST})
-
-    checks = (demoted, lambda value: demoted(value) if isinstance(value, Account) else value)
-    each = pydantic.BeforeValidator(lambda value: {key: checks[1](one) for key, one in value.items()})
-    kinds = [Annotated[Account, pydantic.BeforeValidator(one)] for one in checks]
-    service, _ = service_of([*kinds, Annotated[dict[dt.date, Account], each]], received := [])
-    async with site(service, "rpcnet") as (http, _):
-        await call(http, "/Users/m2", value={"2030-01-02": {"userRole": "admin"}})
-        assert "GUEST" in repr(received.pop())
-        for path in ("/Users/m0", "/Users/m1"):
-            await call(http, path, value={"userRole": "admin"})
-            assert received.pop().user_role is Role.GUEST
-
-
 @pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("place", ["alias", "key", "parameter"])
@@ -420,11 +354,10 @@ def places_of(cls, data):
 
 @pytest.mark.slow
 @in_both_styles
-@pytest.mark.parametrize("key", ["userRole", "user_role"])
 @pytest.mark.parametrize("check", [without_role, lambda data, key: data | {key: "guest"} if key in data else data])
 @in_asyncio
-async def test_a_check_in_either_spelling_holds_at_any_depth(style, key, check):
-    places = places_of(checked_by(lambda data: check(data, key), populate_by_name=True), {"user_role": "admin"})
+async def test_a_check_of_an_alias_holds_at_any_depth(style, check):
+    places = places_of(checked_by(lambda data: check(data, "userRole"), populate_by_name=True), {"user_role": "admin"})
     holders = [pydantic.create_model("Holder", held=(kind, Field(alias="Held"))) for kind, _ in places]
     service, _ = service_of([checked_by(lambda data: data, one) for one in holders], received := [])
     async with site(service, style) as (http, _):
@@ -436,12 +369,11 @@ async def test_a_check_in_either_spelling_holds_at_any_depth(style, key, check):
 @pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
-@pytest.mark.parametrize("spell", [str, to_camel])
 @in_asyncio
-async def test_fields_are_derived_from_the_spelling_that_the_validator_knows(style, spell, extra):
+async def test_fields_are_derived_from_an_alias_although_the_request_has_the_name(style, extra):
     def derive(data):
-        name = data.get(spell("full_name"), "")
-        return without_role(data, spell("user_role")) | {"slug": name.lower()} | ({} if name else {"hidden": True})
+        name = data.get("fullName", "")
+        return without_role(data) | {"slug": name.lower()} | ({} if name else {"hidden": True})
 
     base = pydantic.create_model("Page", __base__=Account, full_name=str, slug=(str, ""), hidden=(bool, False))
     cls = checked_by(derive, base, populate_by_name=True, extra=extra)
@@ -453,11 +385,12 @@ async def test_fields_are_derived_from_the_spelling_that_the_validator_knows(sty
 
 @pytest.mark.slow
 @in_both_styles
-@pytest.mark.parametrize("key", ["userRole", "user_role"])
 @pytest.mark.parametrize("outer", ["ignore", "forbid"])
 @in_asyncio
-async def test_an_extra_field_that_a_validator_adds_arrives(style, key, outer):
-    cls = checked_by(lambda data: data | {"review": 1} if key in data else data, populate_by_name=True, extra="allow")
+async def test_an_extra_field_that_a_validator_adds_arrives(style, outer):
+    cls = checked_by(
+        lambda data: data | {"review": 1} if "userRole" in data else data, populate_by_name=True, extra="allow"
+    )
     holder = pydantic.create_model("Holder", __base__=Account, the_user=cls)
     service, _ = service_of([checked_by(dict, holder, populate_by_name=True, extra=outer)], received := [])
     async with site(service, style) as (http, _):
@@ -467,42 +400,14 @@ async def test_an_extra_field_that_a_validator_adds_arrives(style, key, outer):
 
 @pytest.mark.slow
 @in_both_styles
-@pytest.mark.parametrize("key", ["userRole", "user_role"])
 @in_asyncio
-async def test_an_overwritten_text_does_not_arrive_in_another_case_or_with_spaces(style, key):
+async def test_an_overwritten_text_does_not_arrive_in_another_case_or_with_spaces(style):
     base = pydantic.create_model("Texts", __base__=Account, user_role=str)
     config = {"populate_by_name": True, "str_to_lower": True, "str_strip_whitespace": True}
-    cls = checked_by(lambda data: data | {key: "guest"} if key in data else data, base, **config)
+    cls = checked_by(lambda data: data | {"userRole": "guest"} if "userRole" in data else data, base, **config)
     async with site(service_of([cls], received := [])[0], style) as (http, _):
         await call(http, "/Users/m0", value={"user_role": " ADMIN"})
     assert received[0].user_role == "guest"
-
-
-@pytest.mark.slow
-@in_both_styles
-@pytest.mark.parametrize("spell", [str, to_camel])
-@pytest.mark.parametrize("kind", ["model", "dataclass"])
-@in_asyncio
-async def test_a_derived_field_may_have_an_alias_or_be_sent_back(style, spell, kind):
-    def derive(cls, data):
-        name = data.get(spell("full_name"), "")
-        return without_role(data, spell("user_role")) | {"slug": name} | ({spell("shown_as"): name} if name else {})
-
-    defaults = dict.fromkeys(("full_name", "slug", "shown_as", "user_role"), "")
-    body = {
-        "__annotations__": dict.fromkeys(defaults, str),
-        **defaults,
-        "check": model_validator(mode="before")(derive),
-    }
-    config = {"alias_generator": to_camel, "populate_by_name": True}
-    if kind == "model":
-        cls = type("Page", (BaseModel,), {**body, "__module__": __name__, "model_config": config})
-    else:
-        cls = pydantic.dataclasses.dataclass(type("Page", (), body), config=config)
-    async with site(service_of([cls], received := [])[0], style) as (http, _):
-        for more in ({}, {"slug": "old"}, {"slug": "ada", "user_role": "admin"}):
-            await call(http, "/Users/m0", value={"full_name": "ada", **more})
-    assert [(one.slug, one.shown_as, one.user_role) for one in received] == 3 * [("ada", "ada", "")]
 
 
 @in_both_styles
@@ -521,92 +426,12 @@ async def test_a_removed_alias_does_not_arrive_from_below_a_normalized_key(style
 
 @in_both_styles
 @in_asyncio
-async def test_a_request_is_refused_if_each_spelling_would_skip_a_check(style):
-    base = pydantic.create_model("Paid", __base__=Account, is_paid=(bool, False))
-    cls = checked_by(lambda data: without_role(without_role(data), "is_paid"), base, populate_by_name=True)
-    async with site(service_of([cls], received := [])[0], style) as (http, _):
-        for value in ({"user_role": "admin"}, {"is_paid": True}):
-            await call(http, "/Users/m0", value=value)
-        assert "one spelling" in await refusal(http, "/Users/m0", value={"user_role": "admin", "is_paid": True})
-    assert [(one.user_role, one.is_paid) for one in received] == 2 * [(Role.GUEST, False)]
-
-
-@pytest.mark.slow
-@in_both_styles
-@pytest.mark.parametrize("takes_names", [False, True])
-@pytest.mark.parametrize(
-    "check", [without_role, lambda data: data | {"userRole": "guest"} if "userRole" in data else data]
-)
-@in_asyncio
-async def test_a_validator_that_needs_a_name_does_not_disable_a_check_of_an_alias(style, takes_names, check):
-    def strip(data):
-        return data | {"full_name": data["full_name"].strip()}
-
-    own = pydantic.create_model("Own", __base__=Account, full_name=str)
-    outer = pydantic.create_model("Outer", __base__=Account, full_name=str, user=checked_by(check))
-    config = {"populate_by_name": takes_names}
-    classes = [checked_by(lambda data: check(strip(data)), own, **config), checked_by(strip, outer, **config)]
-    async with site(service_of(classes, received := [])[0], style) as (http, _):
-        for number, place in enumerate([dict, lambda **user: {"user": user}]):
-            await call(http, f"/Users/m{number}", value={"full_name": " Ada", **place()})
-            assert received.pop().full_name == "Ada"
-            value = {"full_name": "Ada", **place(user_role="admin")}
-            response = await http.post(f"/Users/m{number}", json={"value": value})
-            assert response.is_success or "one spelling" in response.text
-    assert "ADMIN" not in repr(received)
-
-
-@in_both_styles
-@in_asyncio
-async def test_a_change_of_the_needed_field_does_not_disable_that_check_either(style):
-    def strip(data):
-        return data | {"fullName": data["fullName"].strip()} if "fullName" in data else data
-
-    friend = checked_by(strip, pydantic.create_model("Friend", __base__=Account, full_name=str))
-    own = pydantic.create_model("Own", __base__=Account, full_name=str, friend=(friend | None, None))
-    cls = checked_by(lambda data: data["full_name"] and without_role(strip(data)), own)
-    async with site(service_of([cls], [])[0], style) as (http, _):
-        for value in ({"full_name": " Ada"}, {"full_name": "Ada", "friend": {"full_name": " Bob"}}):
-            assert "one spelling" in await refusal(http, "/Users/m0", value=value | {"user_role": "admin"})
-
-
-@pytest.mark.slow
-@in_both_styles
-@pytest.mark.parametrize("full_name", [str, (str, "")])
-@pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
-@pytest.mark.parametrize("keeps_others", [False, True])
-@in_asyncio
-async def test_a_validator_that_only_knows_names_gets_them(style, full_name, extra, keeps_others):
-    def rebuild(data):
-        own = {"full_name": data["full_name"].strip(), "user_role": data["user_role"]}
-        return data | own if keeps_others else own
-
-    cls = checked_by(rebuild, pydantic.create_model("Own", __base__=Account, full_name=full_name), extra=extra)
-    more = {"note": 1} if extra == "allow" and keeps_others else {}
-    async with site(service_of([cls], received := [])[0], style) as (http, _):
-        value = {"full_name": " Ada", "user_role": "admin", **more}
-        await call(http, "/Users/m0", value=value)
-    assert (received[0].full_name, received[0].user_role, received[0].model_extra or {}) == ("Ada", Role.ADMIN, more)
-
-
-@in_both_styles
-@in_asyncio
 async def test_a_default_for_a_missing_alias_does_not_replace_what_was_sent(style):
     cls = checked_by(lambda data: {"userRole": "admin"} | data, populate_by_name=True)
     async with site(service_of([cls], received := [])[0], style) as (http, _):
         for key in ("userRole", "user_role"):
             await call(http, "/Users/m0", value={key: "guest"})
             assert received.pop().user_role is Role.GUEST
-
-
-@in_both_styles
-@in_asyncio
-async def test_the_alias_of_another_field_does_not_restore_a_removed_value(style):
-    base = pydantic.create_model("Named", __base__=Account, full_name=(str, Field("", alias="fullName")))
-    cls = checked_by(lambda data: {key: data[key] for key in data if key != "user_role"}, base, populate_by_name=True)
-    async with site(service_of([cls], received := [])[0], style) as (http, _):
-        await call(http, "/Users/m0", value={"user_role": "admin", "fullName": "Ada"})
-    assert (received[0].user_role, received[0].full_name) == (Role.GUEST, "Ada")
 
 
 @pytest.mark.slow
@@ -798,15 +623,12 @@ ONE_SPELLING = {
 @pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("takes_names", [False, True])
-@pytest.mark.parametrize("spell", [str, to_camel])
 @pytest.mark.parametrize(
     ("mode", "extra"), [("before", "allow"), ("before", "forbid"), ("wrap", "ignore"), ("init", "ignore")]
 )
 @in_asyncio
-async def test_a_validator_has_the_same_effect_in_either_spelling(style, takes_names, spell, mode, extra):
-    if spell is str and not takes_names and (mode == "init" or (mode == "wrap" and pydantic.VERSION < "2.12")):
-        pytest.skip("pydantic cannot be told to read the names of such a class")
-    keys, config = (spell("full_name"), spell("is_admin")), {"populate_by_name": takes_names, "extra": extra}
+async def test_a_validator_of_aliases_has_its_effect_on_a_request_with_names(style, takes_names, mode, extra):
+    keys, config = ("fullName", "isAdmin"), {"populate_by_name": takes_names, "extra": extra}
     checks = [lambda data, check=check: check(copy.deepcopy(data), *keys) for check, _ in ONE_SPELLING.values()]
     kinds = [pydantic.create_model("Team", all=list[checked_by(check, Profile, mode, **config)]) for check in checks]
     value, found = {"all": [{"full_name": "Ada", "is_admin": True}]}, {}
@@ -827,63 +649,14 @@ async def arrived(kind, value, style="rpcnet"):
 
 @pytest.mark.slow
 @in_both_styles
-@pytest.mark.parametrize(
-    "change", [lambda key: key.lower(), lambda key: key.upper(), lambda key: "".join(key.upper().split("_"))]
-)
 @in_asyncio
-async def test_a_validator_that_rewrites_keys_loses_no_field(style, change):
-    base = pydantic.create_model("Place", zip_code=(str, Field("", alias="ZIPCODE", max_length=5)))
-    cls = checked_by(lambda data: {change(key): data[key] for key in data}, base)
-    assert (await arrived(cls, {"zip_code": "10115"}, style)).zip_code == "10115"
-    assert "at most 5" in await arrived(cls, {"zip_code": "101150"}, style)
-
-
-@pytest.mark.slow
-@in_both_styles
-@in_asyncio
-async def test_a_removed_alias_does_not_arrive_in_a_dict_that_is_rebuilt_from_names(style):
-    def clean(data):
-        data.pop("isAdmin", None)
-        return {"full_name": data["full_name"], "is_admin": data.get("is_admin", False)}
-
-    for full_name in (str, (str, "")):
-        cls = checked_by(clean, pydantic.create_model("Own", __base__=Profile, full_name=full_name))
-        assert "one spelling" in await arrived(cls, {"full_name": "Ada", "is_admin": True}, style)
-
-
-@pytest.mark.slow
-@in_both_styles
-@pytest.mark.parametrize("reads_name", [False, True])
-@in_asyncio
-async def test_a_name_in_data_that_a_validator_moves_does_not_pass_a_check_of_the_alias(style, reads_name):
+async def test_a_name_in_data_that_a_validator_moves_does_not_pass_a_check_of_the_alias(style):
     def flatten(data):
-        more = {"full_name": data["full_name"]} if reads_name else {}
-        return without_role(data | json.loads(data["more"]), "isAdmin") | more
+        return without_role(data | json.loads(data["more"]), "isAdmin")
 
     cls = checked_by(flatten, pydantic.create_model("Own", __base__=Profile, more=str))
     found = await arrived(cls, {"full_name": "Ada", "more": '{"is_admin": true}'}, style)
-    assert "one spelling" in found if reads_name else not found.is_admin
-
-
-@pytest.mark.slow
-@in_both_styles
-@pytest.mark.parametrize("takes_names", [False, True])
-@in_asyncio
-async def test_a_validator_may_add_a_required_field_by_its_name(style, takes_names):
-    def add(data):
-        return data | {"shown_as": data["full_name"]} if "full_name" in data else data
-
-    cls = checked_by(add, pydantic.create_model("Own", __base__=Profile, shown_as=str), populate_by_name=takes_names)
-    more = {"shown_as": ""} if style == "rpcnet" else {}  # whose gateway asks for every required field
-    assert (await arrived(cls, {"full_name": "Ada", **more}, style)).shown_as == "Ada"
-
-
-@in_both_styles
-@in_asyncio
-async def test_a_check_by_name_holds_in_an_iterable(style):
-    cls = checked_by(lambda data: unless(data.get("is_admin"), data), Profile)
-    holder = pydantic.create_model("Team", all=collections.abc.Iterable[cls])
-    assert "not allowed" in await arrived(holder, {"all": [{"is_admin": True}]}, style)
+    assert not found.is_admin
 
 
 @pytest.mark.slow
@@ -900,15 +673,10 @@ async def test_a_salt_or_a_token_that_is_valid_once_does_not_refuse_a_request(st
 NOON = dt.datetime(2026, 1, 2, 12)  # noqa: DTZ001 - validators add the zone
 NOON_UTC = NOON.replace(tzinfo=dt.UTC)
 TIMES = {
-    "changes objects": (lambda it: it.replace(tzinfo=dt.UTC) if isinstance(it, dt.datetime) else it, NOON_UTC),
-    "skips text": (lambda it: it if isinstance(it, str) else it.replace(tzinfo=dt.UTC), NOON_UTC),
-    "needs objects": (lambda it: it if it.tzinfo else it.replace(tzinfo=dt.UTC), NOON_UTC),
-    "parses": (lambda it: dt.datetime.strptime(it, "%d.%m.%Y") if isinstance(it, str) else it, NOON),  # noqa: DTZ007
     "changes text": (lambda it: it + "Z" if isinstance(it, str) else it, NOON_UTC),
     "needs text": (lambda it: it + "Z", NOON_UTC),
     "demands text": (lambda it: unless(not isinstance(it, str), it), NOON),
     "replaces the rest": (lambda it: it if isinstance(it, str) else NOON.replace(year=1970), NOON),
-    "refuses the object": (lambda it: unless(it == NOON, it), None),
     "refuses the text": (lambda it: unless(it == NOON.isoformat(), it), None),
 }
 
@@ -916,30 +684,13 @@ TIMES = {
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", TIMES)
 @in_asyncio
-async def test_a_validator_may_expect_text_or_an_object_in_the_default_style(kind):
+async def test_a_validator_gets_a_time_as_text_in_the_default_style(kind):
     check, expected = TIMES[kind]
     event = pydantic.create_model("Event", __base__=User, at=Annotated[dt.datetime, pydantic.BeforeValidator(check)])
     cls, value = pydantic.create_model("Day", events=list[event]), {"at": NOON.isoformat(), "user_role": "guest"}
     found = await arrived(cls, {"events": [value]})
     assert "not allowed" in found if expected is None else found.events[0].at == expected
     assert isinstance(await arrived(cls, {"events": [value | {"user_role": "admin"}]}), str)
-
-
-@in_asyncio
-async def test_a_change_of_one_object_does_not_disable_a_change_of_other_text():
-    start, end = (
-        Annotated[dt.datetime, pydantic.BeforeValidator(TIMES[f"changes {one}"][0])] for one in ("objects", "text")
-    )
-    cls = pydantic.create_model("Span", start=start, end=end)
-    assert 'mode "after"' in await arrived(cls, dict.fromkeys(("start", "end"), NOON.isoformat()))
-
-
-@in_asyncio
-async def test_a_validator_gets_inner_objects_if_it_needs_them_and_no_other_one_could_miss_their_dicts():
-    cls = checked_by(lambda data: unless(data["own"].is_admin, data), pydantic.create_model("Seat", own=Profile))
-    assert (await arrived(cls, {"own": {"full_name": "Ada"}})).own.full_name == "Ada"
-    assert "not allowed" in await arrived(cls, {"own": {"is_admin": True}})
-    assert "is_admin" in await arrived(guarded(cls), {"the_value": {"own": {}}})
 
 
 class Line(BaseModel):
@@ -958,7 +709,7 @@ class Fee:
 @in_asyncio
 async def test_a_validator_changes_inner_objects_once_and_may_link_them_to_their_parent(takes_names, seen):
     class Order(BaseModel, alias_generator=to_camel, populate_by_name=takes_names, arbitrary_types_allowed=True):
-        at: Annotated[dt.datetime, pydantic.BeforeValidator(TIMES["changes objects"][0])] = NOON
+        at: Annotated[dt.datetime, pydantic.BeforeValidator(TIMES["changes text"][0])] = NOON
         user: User | None = None
         the_lines: list[Line]
         fee: Fee
@@ -973,19 +724,3 @@ async def test_a_validator_changes_inner_objects_once_and_may_link_them_to_their
     found = await arrived(Order, {"the_lines": [{"price": 9}], "fee": {"price": 1}, **seen})
     assert (found.the_lines[0].price, found.fee.price) == (18, 2)
     assert found.the_lines[0].order is found
-
-
-@pytest.mark.slow
-@in_both_styles
-@pytest.mark.parametrize("takes_names", [False, True])
-@in_asyncio
-async def test_an_error_with_names_counts_unless_a_made_up_key_causes_it_too(style, takes_names):
-    async def result(check):
-        cls = checked_by(check, Profile, populate_by_name=takes_names)
-        return await arrived(cls, {"full_name": "Ada", "is_admin": True}, style)
-
-    assert (await result(lambda data: unless(any("_" in key for key in data), data))).is_admin
-    assert "not allowed" in await result(
-        lambda data: unless(data.get("fullName") == "root" or '"is_admin": true' in json.dumps(data), data)
-    )
-    assert not (await result(lambda data: without_role({str(key): data[key] for key in data}, "is_admin"))).is_admin

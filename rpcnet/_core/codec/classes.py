@@ -46,6 +46,8 @@ def class_conversion(
     of: Callable[[Any], Conversion],
     extra: Conversion | None,
     copier: Copier,
+    *,
+    takes_input: bool = False,
 ) -> Conversion:
     """Create the conversion of a class.
 
@@ -54,6 +56,7 @@ def class_conversion(
         of: returns the conversion of an annotation.
         extra: converts the dict of the extra fields; None if the class allows none.
         copier: copies and compares the fields, to find out whether the code of the class changes them.
+        takes_input: whether the fields are raw input, on which the code of the class has not run yet.
     """
     cls = described.type
     fields = fields_of(described)
@@ -62,7 +65,12 @@ def class_conversion(
     rebuilder = Rebuilder(cls, model, copier)
     members = list(zip(fields.values(), conversions, strict=True))
     pack = _packer(cls, members, extra, model, rebuilder)
-    unpack = _unpacker(cls, members, extra, model, rebuilder)
+    if takes_input and model.can_restore:
+        # The code of the class runs once, and nothing is undone. A field with `init=False` is not the caller's to set.
+        arguments = [(field, conversion) for field, conversion in members if field.argument is not None]
+        unpack = _unpacker(cls, arguments, extra, model, model.build)
+    else:
+        unpack = _unpacker(cls, members, extra, model, rebuilder.make)
     if forbids_unknown_fields(cls):
         unpack = _strict_unpacker(cls, fields, unpack)
     if is_row_class(cls):
@@ -252,14 +260,13 @@ def _row_packer(cls: type, fields: Mapping[str, Field], pack: Pack) -> Pack:
 
 
 def _unpacker(
-    cls: type, members: _Members, extra: Conversion | None, model: Model, rebuilder: Rebuilder
+    cls: type, members: _Members, extra: Conversion | None, model: Model, make: Callable[[dict[str, Any]], Any]
 ) -> Callable[[Any, Any], Any]:
-    """Return the function that unpacks an object."""
+    """Return the function that unpacks an object. ``make`` creates the object from its unpacked fields."""
     # For each field: its name, whether it may be missing, the types that need no conversion, and its `unpack`.
     steps = [(field.name, field.is_optional, conversion.exact, conversion.unpack) for field, conversion in members]
     if model.knows_unset:
         steps.append((UNSET_KEY, True, frozenset(), _unset_names))
-    make = rebuilder.make
 
     def unpack(value: Any, _: Any) -> Any:
         if type(value) is not dict:

@@ -97,6 +97,9 @@ class Conversions:
         max_bytes: the size limit of a message; packing stops when it is exceeded.
     """
 
+    takes_input = False
+    """Whether the data comes from a caller that does not have the classes, so that their code has not run yet."""
+
     def __init__(self, max_depth: int, max_bytes: int = 1 << 62) -> None:
         self.max_depth = max_depth
         self.sizer: MessageSizer = MessageSizer(max_bytes)
@@ -163,7 +166,7 @@ class Conversions:
             case Form.CLASS:
                 extra = extra_of(described)  # The annotation of the fields that the class accepts but does not declare.
                 of_extra = None if extra is None else _dict(dict, SCALARS[str], self.of(extra), self.sizer)
-                return class_conversion(described, self.of, of_extra, self._copier)
+                return class_conversion(described, self.of, of_extra, self._copier, takes_input=self.takes_input)
             case Form.CUSTOM:  # a class from `register_type`
                 return custom_conversion(described.type, self.of(described.arguments[0]), self.sizer)
             case Form.LIST:

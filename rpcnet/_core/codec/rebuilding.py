@@ -16,7 +16,7 @@ field depends on the library:
 * For attrs classes and dataclasses, the *receiver* handles the change, in ``Rebuilder.make``. It copies the fields,
   runs the code, and compares the result with the copy. It keeps corrections, and undoes conversions.
 * For pydantic models and msgspec structs, the receiver must keep whatever the validators return. They may escape text
-  or hash a password, which must happen for raw input, as from a caller that has no such class.
+  or hash a password, which no peer may skip.
 * So for these classes, the *sender* handles the change. ``classes.py`` calls ``Rebuilder.check_round_trip`` for each of
   their objects, with or without code. That method creates the object from its fields, as the receiver will. If that
   changes a field, the call is rejected, unless the change is certainly a correction.

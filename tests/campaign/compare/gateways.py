@@ -7,7 +7,6 @@ import os
 from collections import Counter
 from typing import Any
 
-import attrs
 import httpx
 import pydantic
 
@@ -65,15 +64,10 @@ async def _scenario(history: History) -> dict[int, Record]:
         async def submit(self, form: model) -> str:  # type: ignore[valid-type]
             return repr(form)
 
-    is_once = "validate_once" in history.features and "validate_once" in attrs.fields_dict(rpcnet.RpcConfig)
-    settings: dict[str, Any] = {"validate_once": True} if is_once else {}
-    config, security = (
-        rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(**settings)),
-        rpcnet.Security.shared_secret(os.urandom(32)),
-    )
+    security = rpcnet.Security.shared_secret(os.urandom(32))
     gateway, form = Gateway(expose=["Forms"]), {name: FIELDS[name][1] for name in history.features if name in FIELDS}
     async with (
-        Node(bind="127.0.0.1:0", services=[Forms()], config=config, security=security) as node,
+        Node(bind="127.0.0.1:0", services=[Forms()], security=security) as node,
         connect_cluster([node.address], security=security) as cluster,
         gateway.serving(cluster),
         httpx.AsyncClient(transport=httpx.ASGITransport(gateway), base_url="http://127.0.0.1") as http,

@@ -334,7 +334,7 @@ class _Drawing:
 
     def gateway(self) -> History:
         fields = ("date", "enum", "inner", "inners", "pair")
-        features = (*fields, "before validator", "after validator", "default factory", "validate_once")
+        features = (*fields, "before validator", "after validator", "default factory")
         jobs = tuple(Job(number, 0.0, number != 2) for number in range(4))
         return History(
             seed=self.seed,

@@ -1,20 +1,22 @@
-"""``RpcConfig(validate_once=True)``: validators run once for a request, and get what FastAPI would give them."""
+"""Validators get what FastAPI would give them, and a check that would then be skipped refuses the request."""
 
-import datetime as dt
 import functools
 import json
-from typing import Annotated, Any, ClassVar
+import re
+from typing import Annotated, ClassVar
 
 import _orders
+import msgspec
 import pydantic
 import pytest
 from _sites import LINES, call, in_asyncio, in_both_styles, refusal, site
 from pydantic import BaseModel, BeforeValidator, Field, model_validator
 
 import rpcnet
+from rpcnet._json.validator_checks import skipped_checks
 from rpcnet.cli._settings import configured
+from rpcnet.service import definition_of
 
-ONCE = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(validate_once=True))
 HOME = {"kind": "address", "zipCode": "home"}
 BY_ALIAS = {"dueOn": "2030-01-02", "shipping": "post", "shipTo": HOME, "others": [{"zipCode": "work"}], "coupon": "HI"}
 BY_NAME = {
@@ -43,7 +45,7 @@ async def check_orders(http):
 @in_both_styles
 @in_asyncio
 async def test_validators_and_factories_run_once_with_aliases_dicts_and_text(style):
-    async with site(_orders.Shop(), style, config=ONCE) as (http, _):
+    async with site(_orders.Shop(), style) as (http, _):
         await check_orders(http)
         parcel = {"sender": {"zipCode": "work"}, "receiver": ["Address", HOME]}
         assert await call(http, "/Shop/send", parcel=parcel) == "Address"
@@ -55,28 +57,22 @@ async def test_validators_and_factories_run_once_with_aliases_dicts_and_text(sty
 @pytest.mark.slow
 @in_both_styles
 @in_asyncio
-async def test_the_setting_reaches_worker_processes(style):
-    async with site(rpcnet.ProcessPool("_orders:Shop", workers=1), style, ["Shop"], config=ONCE) as (http, _):
+async def test_they_run_once_in_worker_processes_too(style):
+    async with site(rpcnet.ProcessPool("_orders:Shop", workers=1), style, ["Shop"]) as (http, _):
         await check_orders(http)
 
 
-def test_a_settings_file_has_it(tmp_path):
+def test_a_settings_file_may_still_have_validate_once(tmp_path):
     (tmp_path / "node.toml").write_text("[rpc]\nvalidate_once = true\n")
-    assert configured(rpcnet.NodeConfig(), tmp_path / "node.toml") == ONCE
-
-
-@pytest.mark.medium
-@in_asyncio
-async def test_stubs_work_as_without_the_setting():
-    order = _orders.Order.model_validate(BY_ALIAS)
-    async with site(_orders.Shop(), "rpcnet", config=ONCE) as (_, node):
-        assert await node.stub(_orders.Shop).place(order) == order.number
+    assert configured(rpcnet.NodeConfig(), tmp_path / "node.toml").rpc.validate_once
 
 
 def service_for(annotation):
     async def take(self, value: annotation) -> None: ...
 
-    return rpcnet.service(type("Users", (), {"take": rpcnet.rpc(take)}))()
+    async def ping(self) -> None: ...
+
+    return rpcnet.service(type("Users", (), {"take": rpcnet.rpc(take), "ping": rpcnet.rpc(ping)}))()
 
 
 class User(BaseModel):
@@ -102,6 +98,10 @@ def in_helper(data):
     return in_constant(data)
 
 
+def by_keyword(data):
+    return dict(data, is_admin=False)
+
+
 def in_closure(key):
     return lambda data: without(key, data)
 
@@ -121,23 +121,53 @@ class InConstructor(User):
 
 
 def team_with(validator):
-    return pydantic.create_model("Team", user=(Annotated[User, BeforeValidator(validator)], ...))
+    return pydantic.create_model("Team", user=(Annotated[User, BeforeValidator(validator)], None))
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
     "annotation",
     [
-        *map(team_with, (in_code, in_helper, in_closure("is_admin"), functools.partial(without, "is_admin"))),
+        *map(
+            team_with, (in_code, in_helper, by_keyword, in_closure("is_admin"), functools.partial(without, "is_admin"))
+        ),
         list[InClassVariable],
         InConstructor | None,
         Annotated[User, BeforeValidator(in_code)],
     ],
 )
-def test_a_validator_that_would_miss_its_field_is_refused_at_the_start(annotation):
-    with pytest.raises(rpcnet.ConfigError, match=r"Users: .* the field 'is_admin' but not its alias 'isAdmin'"):
-        rpcnet.Server(services=[service_for(annotation)], config=ONCE.rpc)
-    rpcnet.Server(services=[service_for(annotation)])
+@in_both_styles
+@in_asyncio
+async def test_a_validator_that_would_miss_its_field_refuses_the_requests_for_its_method(annotation, style, caplog):
+    async with site(service_for(annotation), style) as (http, _):
+        assert not caplog.records
+        value = [] if annotation == list[InClassVariable] else {}
+        for _ in range(2):
+            assert (await http.post("/Users/take", json={"value": value})).status_code == 500
+        assert await call(http, "/Users/ping") is None
+    (message,) = [record.getMessage() for record in caplog.records if record.name == "rpcnet.rpc"]
+    assert re.match(r"Users.take refuses .* the field 'is_admin' but not its alias 'isAdmin'", message)
+
+
+@pytest.mark.medium
+@in_asyncio
+async def test_a_stub_can_still_call_such_a_method():
+    service = service_for(InClassVariable)
+    async with site(service, "rpcnet") as (_, node):
+        assert await node.stub(type(service)).take(InClassVariable()) is None
+
+
+@pytest.mark.medium
+@in_asyncio
+async def test_a_constraint_of_msgspec_beside_a_validator_is_not_skipped(caplog):
+    annotation = Annotated[list[User], BeforeValidator(lambda users: users), msgspec.Meta(max_length=1)]
+    async with site(service_for(annotation), "rpcnet") as (http, _):
+        assert (await http.post("/Users/take", json={"value": [{}, {}]})).status_code == 500
+    assert "write pydantic's Field for Meta" in caplog.text
+
+
+def as_user(data):
+    return User(is_admin=False) if data is None else data
 
 
 class ByOtherField(User):
@@ -150,10 +180,16 @@ class OnlyNames(InClassVariable, validate_by_alias=False, validate_by_name=True)
 
 @pytest.mark.parametrize(
     "annotation",
-    [team_with(in_closure("isAdmin")), team_with(lambda it: without("isAdmin", in_code(it))), ByOtherField, OnlyNames],
+    [
+        team_with(as_user),
+        team_with(in_closure("isAdmin")),
+        team_with(lambda it: without("isAdmin", in_code(it))),
+        ByOtherField,
+        OnlyNames,
+    ],
 )
 def test_a_validator_that_finds_its_field_is_accepted(annotation):
-    rpcnet.Server(services=[service_for(annotation)], config=ONCE.rpc)
+    assert not list(skipped_checks(definition_of(service_for(annotation)).methods["take"]))
 
 
 @pytest.mark.medium
@@ -164,23 +200,6 @@ async def test_a_check_of_the_alias_also_applies_to_a_request_with_the_name(styl
         assert not data.get("isAdmin"), "no administrators"
         return data
 
-    async with site(service_for(team_with(no_admin)), style, config=ONCE) as (http, _):
+    async with site(service_for(team_with(no_admin)), style) as (http, _):
         for key in ("isAdmin", "is_admin"):
             assert "no administrators" in await refusal(http, "/Users/take", value={"user": {key: True}})
-
-
-def test_without_the_setting_the_log_names_the_classes_that_are_validated_several_times(caplog):
-    def model(kind):
-        return pydantic.create_model(
-            "Model", it=(Annotated[kind, BeforeValidator(lambda it: it)], ...), day=(dt.date, ...)
-        )
-
-    for annotation in (_orders.Parcel, model(str), model(Any)):
-        rpcnet.Server(services=[service_for(annotation)])
-    rpcnet.Server(services=[_orders.Shop()], config=ONCE.rpc)
-    assert caplog.messages == []
-    rpcnet.Server(services=[_orders.Shop(), service_for(model(dt.date))])
-    assert [message.partition(" factories of ")[2] for message in caplog.messages] == [
-        f"{names} several times; set RpcConfig(validate_once=True) to run them once, as in FastAPI"
-        for names in ("Order, list[_orders.Address]", "Model")
-    ]
