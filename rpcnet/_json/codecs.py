@@ -29,5 +29,6 @@ class VariantCodec(MethodCodec):
         else:
             conversions = Conversions(max_depth, max_bytes)
             conversions.sizer.max_count = BULKY_ELEMENTS  # A value with more elements is encoded in a thread.
+            conversions.peer_has_classes = False
             native = NativeCodecs(engine, conversions, max_depth)
         super().__init__(definition, conversions, native, max_depth=max_depth, max_bytes=max_bytes)

@@ -25,8 +25,8 @@ A result leaves in the first form that applies::
 
 The rules of this file:
 
-* Every result and error is first encoded by the ordinary codec. So the same values are refused as for any other caller,
-  and the same values count as *bulky*, that is, too large to be converted in the event loop.
+* Every result and error is first encoded by the ordinary codec. So the same types are refused as for any other caller,
+  and the same values count as *bulky*, that is, too large to be converted in the event loop. No validator runs again.
 * Arrays and bytes are several times as long in JSON. So a long result that may contain them is sent as plain CBOR data,
   which the gateway writes as JSON.
 * The items of a stream of bytes are sent as they are, unless they are secret or have a serializer of the application.
@@ -55,7 +55,9 @@ from rpcnet._core.codec.native import Engine
 from rpcnet._core.codec.scalars import Mismatch
 from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet._core.schemas.schema import describe_type, method_with_names
-from rpcnet._types.annotations import Forwarded, class_fields, describe
+from rpcnet._types.annotations import Forwarded, class_fields, describe, fields_of, parts
+from rpcnet._types.forms import Form
+from rpcnet._types.models import model_of
 from rpcnet._util.json_budget import JsonBudget
 from rpcnet.errors import ApplicationError, InvalidArgument, ResourceExhausted
 from rpcnet.service import MethodDefinition, Parameter
@@ -87,9 +89,15 @@ def codec_for(
     usual: MethodCodec, style: Style | None, *, max_depth: int, max_bytes: int, engine: Engine | None
 ) -> InputCodec:
     """Return the codec for raw input, given the method's ordinary codec. Without a style, results are not JSON."""
+    method = usual.definition
+    # The ordinary codec runs the code of a result's classes, to check that a stub could create them again. These
+    # callers create no objects, so they get a codec that leaves out this run.
+    sent = (part for annotation in (method.result, *method.raises) for part in parts(annotation))
+    runs_code = any(part.form is Form.CLASS and model_of(part.type, fields_of(part)).has_code for part in sent)
+    reused = None if runs_code else usual
     if style is None:
-        return InputCodec(usual.definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine, usual=usual)
-    return NodeCodec(usual.definition, style, max_depth=max_depth, max_bytes=max_bytes, engine=engine, usual=usual)
+        return InputCodec(method, max_depth=max_depth, max_bytes=max_bytes, engine=engine, usual=reused)
+    return NodeCodec(method, style, max_depth=max_depth, max_bytes=max_bytes, engine=engine, usual=reused)
 
 
 class NodeCodec(InputCodec):

@@ -7,6 +7,7 @@ value in a way that a second run would show. The real FastAPI and the gateway th
 import collections
 import dataclasses
 import datetime as dt
+import itertools
 import json
 import random
 from collections.abc import AsyncIterator
@@ -21,6 +22,7 @@ from pydantic import AfterValidator, BaseModel, Field, field_validator, model_va
 from test_gateway_validators import service_of
 
 import rpcnet
+from rpcnet._core.codec.bulky import BULKY_ELEMENTS
 
 pytestmark = pytest.mark.medium
 
@@ -181,6 +183,28 @@ async def test_the_classes_of_attrs_and_msgspec_convert_the_items_of_a_stream_on
     bill = {"price": {"cents": 1}, "fee": {"cents": 2}, "tip": {"cents": 3}}
     async with site(Till(), style) as (http, _):
         assert (await http.post("/Till/add", content=json.dumps(bill), headers=LINES)).json() == [100, 200, 300]
+
+
+@in_both_styles
+@pytest.mark.parametrize("count", [1, pytest.param(BULKY_ELEMENTS + 1, marks=pytest.mark.slow)])
+@in_asyncio
+async def test_returning_a_model_runs_neither_its_validators_nor_its_factories(style, count):
+    numbers = itertools.count(1)
+
+    class Ticket(BaseModel):
+        number: int = Field(default_factory=numbers.__next__)
+        password: Annotated[str, AfterValidator(lambda text: f"hash of {text}")]
+        _check = model_validator(mode="after")(lambda ticket: ticket)
+
+    @rpcnet.service
+    class Desk:
+        @rpcnet.rpc
+        async def open(self, ticket: Ticket) -> tuple[Ticket, list[int]]:
+            return ticket, [0] * count
+
+    async with site(Desk(), style) as (http, _):
+        tickets = [(await call(http, "/Desk/open", ticket={"password": "a"}))[0] for _ in range(2)]
+    assert tickets == [{"number": number, "password": "hash of a"} for number in (1, 2)]
 
 
 class Note(BaseModel):

@@ -48,6 +48,7 @@ def class_conversion(
     copier: Copier,
     *,
     takes_input: bool = False,
+    peer_has_classes: bool = True,
 ) -> Conversion:
     """Create the conversion of a class.
 
@@ -57,6 +58,7 @@ def class_conversion(
         extra: converts the dict of the extra fields; None if the class allows none.
         copier: copies and compares the fields, to find out whether the code of the class changes them.
         takes_input: whether the fields are raw input, on which the code of the class has not run yet.
+        peer_has_classes: whether the receiver of a packed object runs the code of the class again.
     """
     cls = described.type
     fields = fields_of(described)
@@ -64,7 +66,10 @@ def class_conversion(
     model = model_of(cls, fields)
     rebuilder = Rebuilder(cls, model, copier)
     members = list(zip(fields.values(), conversions, strict=True))
-    pack = _packer(cls, members, extra, model, rebuilder)
+    # The check of the round trip runs the code of the class. Delegated fields need it to find their right JSON.
+    skips_round_trip = model.has_code and not peer_has_classes and not any(field.delegate for field in fields.values())
+    finish = _unchecked if skips_round_trip else _finisher(members, rebuilder)
+    pack = _packer(cls, members, extra, model, rebuilder, finish)
     if takes_input and model.can_restore:
         # The code of the class runs once, and nothing is undone. A field with `init=False` is not the caller's to set.
         arguments = [(field, conversion) for field, conversion in members if field.argument is not None]
@@ -82,6 +87,8 @@ def class_conversion(
 
 _Members = list[tuple[Field, Conversion]]
 """The fields of a class, each with its conversion."""
+_Finish = Callable[[Any, dict[str, Any], dict[str, Any]], None]
+"""The last step of packing an object; see :func:`_finisher`."""
 
 
 def _with_remedy(field: Field, conversion: Conversion) -> Conversion:
@@ -120,7 +127,7 @@ def _with_remedy(field: Field, conversion: Conversion) -> Conversion:
 # `pack` begins with the fields that the constructor takes. A field only has `may_be_absent` in classes that have a
 # `content`, such as typed dicts, so `name in content` never meets None.
 def _packer(
-    cls: type, members: _Members, extra: Conversion | None, model: Model, rebuilder: Rebuilder
+    cls: type, members: _Members, extra: Conversion | None, model: Model, rebuilder: Rebuilder, finish: _Finish
 ) -> Callable[[Any], dict[str, Any]]:
     """Return the function that packs an object. It runs for every object, so all decisions are prepared here."""
     is_dict = is_typed_dict(cls)
@@ -134,7 +141,6 @@ def _packer(
         if field.argument is not None and not field.delegate
     ]
     derived = [(field.name, conversion.pack) for field, conversion in members if field.argument is None]  # init=False
-    finish = _finisher(members, rebuilder)  # Adds the delegated fields, and checks the round trip.
     coerce = rebuilder.coerced if model.knows_unset else None  # Only pydantic's models can convert a wrong value.
 
     def pack(value: Any) -> dict[str, Any]:
@@ -208,7 +214,11 @@ def _pack_extra(values: dict[str, Any], extra: Conversion, fields: Mapping[str, 
     return packed
 
 
-def _finisher(members: _Members, rebuilder: Rebuilder) -> Callable[[Any, dict[str, Any], dict[str, Any]], None]:
+def _unchecked(*_: object) -> None:
+    """Take the place of the check of the round trip."""
+
+
+def _finisher(members: _Members, rebuilder: Rebuilder) -> _Finish:
     """Return the function that adds the delegated fields to a packed object, and checks that it will arrive equal.
 
     That function takes the object, the dict of its fields, and the dict of the packed fields, which it modifies.

@@ -104,6 +104,8 @@ class Conversions:
         self.max_depth = max_depth
         self.sizer: MessageSizer = MessageSizer(max_bytes)
         """Counts and measures the packed data of the current message."""
+        self.peer_has_classes = True
+        """Whether the receiver creates objects again. Only then must the sender try out the code of their classes."""
         self._copier: Copier = COPIER
         self._made: dict[Any, Conversion] = {}
 
@@ -166,7 +168,8 @@ class Conversions:
             case Form.CLASS:
                 extra = extra_of(described)  # The annotation of the fields that the class accepts but does not declare.
                 of_extra = None if extra is None else _dict(dict, SCALARS[str], self.of(extra), self.sizer)
-                return class_conversion(described, self.of, of_extra, self._copier, takes_input=self.takes_input)
+                options = {"takes_input": self.takes_input, "peer_has_classes": self.peer_has_classes}
+                return class_conversion(described, self.of, of_extra, self._copier, **options)
             case Form.CUSTOM:  # a class from `register_type`
                 return custom_conversion(described.type, self.of(described.arguments[0]), self.sizer)
             case Form.LIST:

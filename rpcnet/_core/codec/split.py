@@ -96,6 +96,7 @@ class SplitConversions(Conversions):
     ) -> None:
         super().__init__(whole.max_depth)
         self.sizer = whole.sizer  # Both pack parts of one message, so they share the counts of its size.
+        self.peer_has_classes = whole.peer_has_classes
         self._whole = whole
         self._planner = planner
         self._encoder = encoder
