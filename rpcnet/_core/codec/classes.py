@@ -69,7 +69,7 @@ def class_conversion(
     # The check of the round trip runs the code of the class. Delegated fields need it to find their right JSON.
     skips_round_trip = model.has_code and not peer_has_classes and not any(field.delegate for field in fields.values())
     finish = _unchecked if skips_round_trip else _finisher(members, rebuilder)
-    pack = _packer(cls, members, extra, model, rebuilder, finish)
+    pack = _packer(cls, members, extra, model, rebuilder, finish=finish)
     if takes_input and model.can_restore:
         # The code of the class runs once, and nothing is undone. A field with `init=False` is not the caller's to set.
         arguments = [(field, conversion) for field, conversion in members if field.argument is not None]
@@ -127,7 +127,7 @@ def _with_remedy(field: Field, conversion: Conversion) -> Conversion:
 # `pack` begins with the fields that the constructor takes. A field only has `may_be_absent` in classes that have a
 # `content`, such as typed dicts, so `name in content` never meets None.
 def _packer(
-    cls: type, members: _Members, extra: Conversion | None, model: Model, rebuilder: Rebuilder, finish: _Finish
+    cls: type, members: _Members, extra: Conversion | None, model: Model, rebuilder: Rebuilder, *, finish: _Finish
 ) -> Callable[[Any], dict[str, Any]]:
     """Return the function that packs an object. It runs for every object, so all decisions are prepared here."""
     is_dict = is_typed_dict(cls)
