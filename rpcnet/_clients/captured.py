@@ -25,7 +25,7 @@ applies, and keeps this until the call starts::
                              the item cannot change          the originals
                              otherwise                       a snapshot of the item, and the other originals
 
-    ArgumentCopies.capture   bulky, and the caller waits     copies of the outer containers
+    ArgumentCopies.capture   bulky, and the caller waits     copies of the arguments
                              all arguments are immutable     the originals
                              the budget is exceeded          the originals and a checksum
                              the call has no layers          the encoded arguments
@@ -47,8 +47,8 @@ from typing import Any, TypeAlias
 import attrs
 
 from rpcnet._core.codec.bulky import Bulky
-from rpcnet._core.codec.private_copies import OuterCopy
 from rpcnet._core.codec.shared_parts import own_bytes
+from rpcnet._core.codec.snapshots import Snapshot
 from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet.errors import InvalidArgument
 
@@ -204,7 +204,7 @@ class ArgumentCopies:
             remote: the method.
             arguments: the positional and keyword arguments.
             caller_waits: whether the application waits until the call has started. Bulky arguments are then treated
-                as in an ordinary call: only their outer parts are copied now, and the call checks them in a thread.
+                as in an ordinary call: they are copied now, and the call checks them in a thread.
 
         Raises:
             InvalidArgument: the arguments do not match the annotations of the method.
@@ -213,8 +213,8 @@ class ArgumentCopies:
         try:
             body = _encode(remote, arguments, may_block=not caller_waits)
         except Bulky:
-            args, kwargs = OuterCopy().of(arguments)
-            # This only happens with `caller_waits`. `OuterCopy` shares the inner objects, so it uses no budget.
+            args, kwargs = Snapshot(arguments).copy()
+            # This only happens with `caller_waits`. The caller cannot pile up such copies, so they use no budget.
             return CapturedCall(partial(remote, *args, **kwargs))
         args, kwargs = arguments
         if all(type(value) in _IMMUTABLE for value in (*args, *kwargs.values())):

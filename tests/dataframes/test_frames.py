@@ -20,7 +20,8 @@ import pytest
 from _samples import all_values, arrived, assert_same, codec_of, encoded, memory_limit, objects, pa, pd, pl, sparse
 
 import rpcnet
-from rpcnet._core.codec.private_copies import OuterCopy, copy_of_arguments
+from rpcnet._core.codec.private_copies import copy_of_arguments
+from rpcnet._core.codec.snapshots import Snapshot
 from rpcnet._core.codec.typed_arrays import LongBody
 from rpcnet._core.schemas.schema import describe_method, read_description
 from rpcnet._dataframes.arrow_tables import encode_table
@@ -99,7 +100,7 @@ def test_a_frame_that_arrives_can_be_modified():
     wide["more"] = 1  # pandas would warn about a fragmented frame
 
 
-@pytest.mark.parametrize("copy", [copy_of_arguments, lambda value: OuterCopy().of(value)])
+@pytest.mark.parametrize("copy", [copy_of_arguments, lambda value: Snapshot(value).copy()])
 def test_a_frame_that_is_sent_later_is_captured(copy):
     frame = sales()
     (captured,) = copy([frame])

@@ -446,3 +446,44 @@ async def test_full_collections_wait_while_a_long_message_is_decoded() -> None:
         await decode_in_thread(decode, bytes(9 << 20))
     assert during == [(*before[:2], 1 << 30)]
     assert gc.get_threshold() == before
+
+
+@dataclass
+class Account:
+    cents: int
+
+
+@dataclass
+class Ledger:
+    numbers: list[int]
+    accounts: list[Account]
+
+
+@rpcnet.service
+class Bank:
+    """Changes an account immediately after it has handed over its ledger."""
+
+    def ledger(self) -> Ledger:
+        accounts = [Account(100) for _ in range(2000)]
+
+        async def withdraw() -> None:
+            accounts[-1].cents = 0
+
+        trio.lowlevel.spawn_system_task(withdraw)
+        return Ledger(NUMBERS, accounts)
+
+    @rpcnet.rpc
+    async def export(self) -> Ledger:
+        return self.ledger()
+
+    @rpcnet.rpc
+    async def watch(self) -> AsyncIterator[Ledger]:
+        yield self.ledger()
+
+
+async def test_a_bulky_result_is_sent_as_it_was_when_the_handler_returned_it() -> None:
+    async with rpcnet.Server([Bank()]) as server, rpcnet.connect(server.address) as connection:
+        bank = connection.stub(Bank)
+        assert (await bank.export()).accounts[-1] == Account(100)
+        async with bank.watch() as ledgers:
+            assert [ledger.accounts[-1] async for ledger in ledgers] == [Account(100)]

@@ -14,13 +14,13 @@ The rules of this file:
   writable copy instead.
 * A value that is not known to be data stays as it is: middleware may convert it, or else the codec reports it. An
   object with a ``__del__`` stays too, because its finalizer would run twice.
-* A *bulky* value has so many elements that copying all of them would block the event loop. In the event loop, only its
-  outer parts are copied, by :class:`OuterCopy`.
+* A *bulky* value has so many elements that copying them one by one would block the event loop for too long. It is
+  copied by ``snapshots.py``, which is quicker for many parts.
 
 Start reading at the two entry points at the end. Each begins with a :class:`_DeepCopy`, which an exception may stop::
 
     entry point          stopped by     what happens then
-    copy_of_arguments    Bulky          an `OuterCopy` is made instead
+    copy_of_arguments    Bulky          a `Snapshot` makes the copy instead
     copy_of_result       Bulky          the caller gets the exception; it is never raised with `may_block`
     copy_of_result       _LongBuffer    a second `_DeepCopy` skips the buffers to which only the result refers
 """
@@ -34,32 +34,17 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from rpcnet._types.arrays import is_array
 from rpcnet._types.custom_types import CustomType, custom_type_of
-from rpcnet._types.levels import COLLECTIONS
 from rpcnet._types.models import is_model
 
 from .buffer_copies import LONG_BUFFER, own_copy, shared_copy
 from .bulky import BULKY_ELEMENTS, Bulky, paced
 from .copies import IMMUTABLE, are_immutable, difference, layout_of
 from .ownership import ownership
+from .snapshots import CONTAINERS, Snapshot, is_buffer
 
-_CONTAINERS = frozenset({list, dict, set, *COLLECTIONS})
-"""The standard mutable containers, including ``deque`` and the dicts of ``collections``, but not further subclasses."""
-_FEW_ELEMENTS = 1000
-"""``OuterCopy`` does not copy the elements of a longer container."""
-_OUTER_DEPTH = 12
-"""How many levels of a value ``OuterCopy`` copies."""
 _MOST_TEXT_BYTES = 128 << 20
 """Above this much text, a data frame gets a ``deepcopy``. It is probably too large to send, so encoding is wasted."""
-_OUTER_BUDGET = 10_000_000
-"""How much work an ``OuterCopy`` may do. The unit is the time to copy one reference in a list."""
-_COPY_COST = 500
-"""What each container or object costs in the same unit, in addition to its elements."""
-
-
-def _is_buffer(value: object) -> bool:
-    return isinstance(value, (bytearray, memoryview)) or is_array(value)
 
 
 def _copy_or_keep(copy_of: Callable[[Any], Any], value: Any) -> Any:
@@ -70,45 +55,6 @@ def _copy_or_keep(copy_of: Callable[[Any], Any], value: Any) -> Any:
         raise
     except Exception:  # noqa: BLE001 - the value nests too deep, or its class refuses
         return value
-
-
-class OuterCopy:
-    """Copies the outer parts of values, which is quick no matter how many objects they contain.
-
-    A container with more than 1,000 elements gets a shallow copy. Whatever lies beyond the budget or the depth limit is
-    shared with the original.
-    """
-
-    def __init__(self) -> None:
-        self._left = _OUTER_BUDGET
-        """What remains of the budget."""
-
-    def of(self, value: Any, depth: int = _OUTER_DEPTH) -> Any:
-        """Return the copy of a value."""
-        kind = type(value)
-        if kind in IMMUTABLE or self._left <= 0 or not depth or hasattr(kind, "__del__"):
-            return value
-        self._left -= _COPY_COST
-        if (layout := layout_of(kind)) is not None:  # type: ignore[arg-type]
-            return layout.copy(value, lambda inner: self.of(inner, depth - 1))
-        is_tuple = kind is tuple or (isinstance(value, tuple) and is_model(kind))  # The latter is a named tuple.
-        if is_tuple and len(value) <= _FEW_ELEMENTS:
-            return tuple.__new__(kind, [self.of(inner, depth - 1) for inner in value])
-        if kind not in _CONTAINERS:
-            # A class from `register_type` and the like may have its own function for a quick copy.
-            if (custom := custom_type_of(value)) is not None and custom.copy is not None:
-                return _copy_or_keep(custom.copy, value)
-            return _copy_or_keep(shared_copy, value) if _is_buffer(value) else value
-        # The value is a mutable container. It gets a shallow copy, and if it is short, its elements are copied too.
-        self._left -= len(value)
-        clone = value.copy()
-        is_mapping = isinstance(clone, dict)
-        # The elements of a set and the keys of a dict count as immutable, so they are never copied.
-        may_copy_elements = kind is not set and len(clone) <= _FEW_ELEMENTS
-        if may_copy_elements and not are_immutable(clone.values() if is_mapping else clone):
-            for key, inner in list(clone.items() if is_mapping else enumerate(clone)):
-                clone[key] = self.of(inner, depth - 1)
-        return clone
 
 
 class _DeepCopy:
@@ -139,7 +85,7 @@ class _DeepCopy:
             return clone
         if hasattr(kind, "__del__") or isinstance(value, enum.Enum):
             return value
-        if kind not in _CONTAINERS:
+        if kind not in CONTAINERS:
             self._objects_left -= 1
         if self._objects_left < 0:
             raise Bulky
@@ -154,11 +100,11 @@ class _DeepCopy:
     def _without_fields(self, value: Any) -> Any:
         """Copy a value whose class has no layout: a registered type, a container or a buffer. Keep any other value."""
         # This test comes first, because a registered class may be a subclass of a container.
-        if type(value) not in _CONTAINERS and (custom := custom_type_of(value)) is not None:
+        if type(value) not in CONTAINERS and (custom := custom_type_of(value)) is not None:
             return self._registered(value, custom)
         if isinstance(value, (list, dict, tuple, set, deque, Mapping)):
             return self._container(value)
-        return _copy_or_keep(self._copy_buffer, value) if _is_buffer(value) else value
+        return _copy_or_keep(self._copy_buffer, value) if is_buffer(value) else value
 
     def _registered(self, value: Any, custom: CustomType) -> Any:
         """Copy an object of a class from ``register_type`` or the like, by encoding and decoding it if possible.
@@ -218,11 +164,11 @@ class _DeepCopy:
 
 
 def copy_of_arguments(value: Any) -> Any:
-    """Return a copy of what a caller has passed. If the value is bulky, only its outer parts are copied."""
+    """Return a copy of what a caller has passed."""
     try:
         return _copy_or_keep(_DeepCopy(shared_copy, may_block=False).of, value)
     except Bulky:
-        return OuterCopy().of(value)
+        return Snapshot(value).copy()
 
 
 class _LongBuffer(Exception):

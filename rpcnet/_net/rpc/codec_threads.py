@@ -8,7 +8,7 @@ The rules of this file:
 * One run of Trio uses at most four threads for this: one for encoding, and one each for decoding short, ordinary and
   very long messages, so that a message does not wait for a much longer one. More threads would only compete for the
   interpreter lock, and each thread holds the intermediate data of its message.
-* Other tasks may change a value while it waits for its thread, so its outer containers are copied first.
+* Other tasks may change a value until its thread has read it, so the thread encodes a snapshot.
 * A cancelled task returns immediately. Its thread stops the next time that the codec checks ``is_abandoned``.
   Only for a short item of a stream does the reader wait for the thread; see ``stream_values.py``.
 """
@@ -24,10 +24,11 @@ from typing import Any, TypeVar
 import trio
 
 from rpcnet._core.codec.bulky import BULKY_BYTES, Bulky, is_abandoned, is_bulky
-from rpcnet._core.codec.private_copies import OuterCopy
+from rpcnet._core.codec.snapshots import Snapshot
 from rpcnet._util.threads import run_without_cycles
 
 T = TypeVar("T")
+V = TypeVar("V")
 
 _LONG_BYTES = 8 << 20
 """A message above this size is *long*: it is decoded by a separate thread, without full garbage collections."""
@@ -55,8 +56,13 @@ async def encode_in_thread(encode: Callable[..., T], *values: Any) -> T:
 
 
 def prepare_encoding(encode: Callable[..., T], *values: Any) -> Callable[[], Coroutine[Any, Any, T]]:
-    """Copy the outer parts of bulky values now, and return a function with which a Trio task encodes them later."""
-    return functools.partial(_run, "encode", functools.partial(encode, *OuterCopy().of(values)))
+    """Take a snapshot of bulky values now, and return a function with which a Trio task encodes them later."""
+    snapshot = _without_full_collections(Snapshot, values)
+
+    def encode_copy() -> T:
+        return encode(*_with_few_collections(Snapshot.copy, snapshot))
+
+    return functools.partial(_run, "encode", encode_copy)
 
 
 async def decoded(decode: Callable[[bytes], T], body: bytes) -> T:
@@ -67,30 +73,38 @@ async def decoded(decode: Callable[[bytes], T], body: bytes) -> T:
 async def decode_in_thread(decode: Callable[[bytes], T], body: bytes) -> T:
     """Decode a bulky message. A checkpoint."""
     if len(body) > _LONG_BYTES:
-        return await _run("decode long", functools.partial(_without_full_collections, decode, body))
+        return await _run("decode long", functools.partial(_with_few_collections, decode, body))
     if len(body) <= BULKY_BYTES:  # Only the JSON of protobuf messages is bulky at this size.
         return await _run("decode short", functools.partial(decode, body))
     return await _run("decode", functools.partial(decode, body))
 
 
-def _without_full_collections(decode: Callable[[bytes], T], body: bytes) -> T:
-    """Decode while the garbage collector looks only at young objects.
+def _with_few_collections(create: Callable[[V], T], source: V) -> T:
+    """Create many objects. A full collection only runs first if memory has doubled, to make up for the skipped ones."""
+
+    def collect_and_create(source: V) -> T:
+        _collect_if_grown()
+        return create(source)
+
+    return _without_full_collections(collect_and_create, source)
+
+
+def _without_full_collections(create: Callable[[V], T], source: V) -> T:
+    """Create many objects while the garbage collector looks only at young objects.
 
     A full collection would otherwise visit all objects whenever their number has grown by a quarter. It stops every
     thread meanwhile, including the event loop. The steps are:
 
     1. Suspend full collections, by setting the threshold of the oldest generation to ``_NEVER``.
-    2. Run one full collection explicitly if memory has doubled, which makes up for the collections that were skipped.
-    3. Decode.
-    4. Skip the full collection that has become due meanwhile, and restore the threshold.
+    2. Create the objects.
+    3. Skip the full collection that has become due meanwhile, and restore the threshold.
     """
     young, middle, old = gc.get_threshold()
-    if old == _NEVER:  # The thread of another Trio run has already suspended full collections.
-        return decode(body)
+    if old == _NEVER:  # Another thread has already suspended full collections.
+        return create(source)
     gc.set_threshold(young, middle, _NEVER)
     try:
-        _collect_if_grown()
-        return decode(body)
+        return create(source)
     finally:
         young, middle, current = gc.get_threshold()
         if current == _NEVER:  # Restore the threshold, unless the application has set another one meanwhile.

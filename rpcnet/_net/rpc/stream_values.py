@@ -36,7 +36,7 @@ import trio
 from outcome import Outcome, acapture
 
 from rpcnet._core.codec.bulky import BULKY_BYTES, LIGHT_BYTES, Bulky, is_bulky
-from rpcnet._core.codec.private_copies import OuterCopy
+from rpcnet._core.codec.snapshots import Snapshot
 from rpcnet._services.around import Around
 from rpcnet._services.direct import close_iterator
 from rpcnet._services.thread_streams import CLOSE_TIMEOUT, is_in_memory, values_from_thread
@@ -349,7 +349,7 @@ def converting_at_source(
 
     * ``TAKEN``, if ``take`` has accepted the converted value. The Trio task never sees it.
     * A ``_Converted``, which the Trio task only unwraps.
-    * A copy of a bulky value, which is still to be converted.
+    * A snapshot of a bulky value, which a thread has yet to convert.
 
     Args:
         values: the iterable.
@@ -369,11 +369,20 @@ def converting_at_source(
         try:
             outcome = convert(value, may_block=False)
         except Bulky:
-            return OuterCopy().of(value)  # A quick copy of the value's outer containers, which a thread converts later.
+            return Snapshot(value)
         return TAKEN if take(outcome) else _Converted(outcome)
 
+    def finish(value: Any, **options: Any) -> Any:
+        if type(value) is _Converted:
+            return value.outcome
+        if type(value) is not Snapshot:
+            return convert(value, **options)
+        if not options.get("may_block", True):
+            raise Bulky
+        return convert(value.copy(), **options)
+
     values.on_yield = on_yield
-    return lambda value, **options: value.outcome if type(value) is _Converted else convert(value, **options)
+    return finish
 
 
 async def each_of(values: Iterable[T]) -> AsyncGenerator[T, None]:

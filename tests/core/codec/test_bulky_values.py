@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import tracemalloc
-from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
 import cbor2
 import numpy as np
@@ -19,7 +18,6 @@ from rpcnet._core.codec import method_codec as values
 from rpcnet._core.codec.bulky import Abandoned, Bulky, is_abandoned
 from rpcnet._core.codec.cbor import MessageSizer, TooLarge
 from rpcnet._core.codec.method_codec import MethodCodec, compile_method
-from rpcnet._core.codec.private_copies import OuterCopy
 from rpcnet.service import definition_of
 
 MOST = 150
@@ -222,47 +220,6 @@ def test_running_out_of_memory_is_not_reported_as_invalid_data(monkeypatch: pyte
 
 
 # --- the copy that waits for a thread
-
-
-@dataclass
-class Sheet:
-    version: int
-    rows: Any
-
-
-class Pair(NamedTuple):
-    sheet: Sheet
-    names: Any
-
-
-def test_an_outer_copy_shares_only_the_elements_of_long_containers() -> None:
-    rows, index = [Row(number) for number in range(1001)], defaultdict(list, keys=[{1}])
-    value = ([Pair(sheet := Sheet(1, rows), index)], array := np.zeros(1))
-    [copy], copied_array = OuterCopy().of(value)
-    assert (copy, type(copy.names)) == (value[0][0], defaultdict)
-    assert copy.sheet.rows[0] is rows[0]
-    array[0] = 1
-    assert copied_array[0] == 0
-    sheet.version = 2
-    rows.clear()
-    index["keys"][0].clear()
-    assert (copy.sheet.version, len(copy.sheet.rows), copy.names) == (1, 1001, {"keys": [{1}]})
-
-
-@pytest.mark.untraced
-@pytest.mark.slow
-def test_an_outer_copy_ends_however_the_value_is_nested() -> None:
-    circle: list[Any] = []
-    circle += [circle] * 1000
-    assert OuterCopy().of(circle)[-1] is circle
-
-
-def test_an_object_with_a_finalizer_is_not_copied() -> None:
-    class Temporary(Sheet):
-        def __del__(self) -> None: ...
-
-    value = Temporary(1, [])
-    assert OuterCopy().of(value) is value
 
 
 class Interruption:

@@ -6,7 +6,8 @@ import pydantic
 import pytest
 from _contracts import NATIVE, codec
 
-from rpcnet._core.codec.private_copies import OuterCopy, copy_of_arguments, copy_of_result
+from rpcnet._core.codec.private_copies import copy_of_arguments, copy_of_result
+from rpcnet._core.codec.snapshots import Snapshot
 from rpcnet._json.node_codec import NodeCodec
 from rpcnet._json.styles import Style
 from rpcnet.errors import InvalidArgument
@@ -42,7 +43,7 @@ class Plain:
 
 
 REGISTRY.map_imperatively(Plain, Account.__table__)
-COPIES = [copy_of_arguments, lambda row: copy_of_result([row], may_block=True), lambda row: OuterCopy().of(row)]
+COPIES = [copy_of_arguments, lambda row: copy_of_result([row], may_block=True), lambda row: Snapshot(row).copy()]
 
 
 @pytest.fixture

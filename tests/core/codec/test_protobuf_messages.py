@@ -29,7 +29,8 @@ import rpcnet
 from _protobuf import depot, ledger, store
 from rpcnet._core.codec.copies import copied, difference
 from rpcnet._core.codec.method_codec import compile_method
-from rpcnet._core.codec.private_copies import OuterCopy, copy_of_arguments, copy_of_result
+from rpcnet._core.codec.private_copies import copy_of_arguments, copy_of_result
+from rpcnet._core.codec.snapshots import Snapshot
 from rpcnet._core.schemas.cddl import to_cddl
 from rpcnet._core.schemas.compatibility import changes
 from rpcnet._core.schemas.contracts import schema_hash
@@ -343,7 +344,7 @@ def test_a_field_of_a_message_cannot_be_a_key():
     "copy_of",
     [
         copy_of_arguments,
-        OuterCopy().of,
+        lambda value: Snapshot(value).copy(),
         lambda value: copy_of_result([value], may_block=False),
         lambda value: copied(value, {}),
     ],

@@ -1,0 +1,239 @@
+"""Records a bulky value in the event loop, so that a thread can encode it as it was at that moment.
+
+A *bulky* value has so many objects that encoding it would block the event loop (see ``bulky.py``). But other tasks run
+while a thread encodes it. If they move money between the accounts of a result, the thread reads a state that never
+existed. An ordinary deep copy would prevent that, but takes even longer than the encoding. So the work has two steps:
+
+1. :class:`Snapshot` records what can change. It goes through the value level by level, and handles all parts of one
+   class together, with loops in C. For a million accounts, it keeps one *column*, a list of values, for each field.
+2. :meth:`Snapshot.copy` creates the objects from those columns. It takes longer, and can run in the thread.
+
+The rules of this file:
+
+* The copy has the same classes as its original. No constructor or validator runs.
+* A part that occurs several times is copied once, so the work only grows with the memory of the value, even if the
+  value contains itself.
+* Only the fields that are sent are recorded. The second step reads the other attributes of an object.
+* The keys of dicts and the elements of sets are hashable, and count as immutable.
+* Some parts are shared with the original, because only code of the application could copy them: subclasses of
+  containers, and registered classes without a ``copy`` function. So is an object with a ``__del__``, whose finalizer
+  would run twice.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import functools
+import inspect
+import types
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, compress, repeat
+from typing import Any
+
+from rpcnet._types.arrays import is_array
+from rpcnet._types.custom_types import custom_type_of
+from rpcnet._types.levels import COLLECTIONS
+from rpcnet._types.models import is_model
+from rpcnet._types.pydantic_classes import has_iterators
+from rpcnet._types.pydantic_kinds import is_pydantic_model
+
+from .buffer_copies import shared_copy
+from .bulky import paced
+from .copies import IMMUTABLE, MISSING, Layout, are_immutable, layout_of
+
+CONTAINERS = frozenset({list, dict, set, *COLLECTIONS})
+"""The standard mutable containers, including ``deque`` and the dicts of ``collections``, but not further subclasses."""
+_SET_FIELDS = "__pydantic_fields_set__"
+"""The attribute of a pydantic model with the names of the fields that were set. It decides which fields are sent."""
+_SHORT = 1000
+"""A loop over at most this many values need not let other threads run."""
+_Columns = dict[str, list[Any]]
+"""For each field of a class: its value in each of some objects."""
+
+
+def is_buffer(value: object) -> bool:
+    """Return whether a value is an array, or other memory that can change."""
+    return isinstance(value, (bytearray, memoryview)) or is_array(value)
+
+
+class Snapshot:
+    """The state that a value has when this object is created."""
+
+    def __init__(self, value: Any) -> None:
+        self._value = value
+        self._originals: dict[int, Any] = {}
+        """The mutable parts by their ids. Keeping them alive ensures that no other object gets one of these ids."""
+        self._copies: dict[int, Any] = {}
+        """The copies by the ids of their originals. Until :meth:`copy` fills them, they contain original parts."""
+        self._objects: list[tuple[Layout, list[Any], _Columns]] = []
+        """For each class and level: the objects, and the values of their fields."""
+        self._tuples: dict[int, tuple[Any, ...]] = {}
+        """The tuples that may contain mutable parts, and have no copy yet, by their ids."""
+        self._containers: list[Any] = []
+        """The copies of the containers that may contain mutable parts."""
+        level = [value]
+        while level:
+            groups = self._new_parts(level)
+            level = list(chain.from_iterable(self._record(kind, parts) for kind, parts in groups.items()))
+
+    def _new_parts(self, values: list[Any]) -> dict[type, list[Any]]:
+        """Return the mutable values that were not recorded yet, by their classes."""
+        kinds = set(map(type, values))
+        mutable_kinds = kinds - IMMUTABLE
+        if mutable_kinds != kinds:
+            values = list(compress(values, map(mutable_kinds.__contains__, map(type, values))))
+        by_id = dict(zip(map(id, values), values, strict=True))
+        for known in by_id.keys() & self._originals.keys():
+            del by_id[known]
+        self._originals.update(by_id)
+        if len(mutable_kinds) == 1 and by_id:
+            return {mutable_kinds.pop(): list(by_id.values())}
+        groups = collections.defaultdict(list)
+        for part in by_id.values():
+            groups[type(part)].append(part)
+        return groups
+
+    def _record(self, kind: Any, parts: list[Any]) -> Iterable[Any]:
+        """Record some parts of one class, and return the values inside them that may be mutable."""
+        if hasattr(kind, "__del__"):
+            return ()
+        if kind in CONTAINERS:
+            return self._record_containers(kind, parts)
+        if (layout := layout_of(kind)) is not None:
+            return self._record_objects(layout, parts)
+        if kind is tuple or (issubclass(kind, tuple) and is_model(kind)):  # The latter is a named tuple.
+            if are_immutable(chain.from_iterable(parts)):
+                return ()
+            self._tuples.update(zip(map(id, parts), parts, strict=True))
+            return chain.from_iterable(parts)
+        if (copy_of := _copy_function(parts[0])) is not None:
+            for part in parts:
+                with contextlib.suppress(Exception):  # The codec reports what is wrong with the part.
+                    self._copies[id(part)] = copy_of(part)
+        return ()
+
+    def _record_containers(self, kind: Any, containers: list[Any]) -> Iterable[Any]:
+        copies = list(map(kind.copy, containers))
+        self._copies.update(zip(map(id, containers), copies, strict=True))
+        if kind is set:
+            return ()
+
+        def elements() -> Iterator[Any]:
+            return chain.from_iterable(map(dict.values, copies) if issubclass(kind, dict) else copies)
+
+        if are_immutable(elements()):
+            return ()
+        self._containers += copies
+        return elements()
+
+    def _record_objects(self, layout: Layout, objects: list[Any]) -> Iterable[Any]:
+        kind = type(objects[0])
+        if _has_plain_attributes(kind):
+            names = (*layout.names, _SET_FIELDS) if is_pydantic_model(kind) else layout.names
+            columns = {name: list(map(getattr, objects, repeat(name), repeat(MISSING))) for name in names}
+        else:
+            # Reading or setting a field runs code, so only the layout can copy these objects, one by one.
+            copies = [layout.copy(original, lambda inner: inner) for original in objects]
+            self._copies.update(zip(map(id, objects), copies, strict=True))
+            columns = dict(zip(layout.names, map(list, zip(*map(layout.values, copies), strict=True)), strict=False))
+            columns = {name: column for name, column in columns.items() if not are_immutable(column)}
+        self._objects.append((layout, objects, columns))
+        return chain.from_iterable(column for column in columns.values() if not are_immutable(column))
+
+    def copy(self) -> Any:
+        """Return a copy of the value as it was. Other threads can run meanwhile. Each call returns the same copy."""
+        # All objects must exist before any is filled, because they may refer to each other.
+        for layout, objects, _ in self._objects:
+            if _has_plain_attributes(type(objects[0])):
+                self._copies.update(zip(map(id, objects), _shallow_copies(layout, objects), strict=True))
+        while self._tuples:
+            self._copy_tuple(self._tuples.popitem()[1])
+        for layout, objects, columns in self._objects:
+            self._fill_objects(layout, objects, columns)
+        for container in paced(self._containers):
+            self._fill_container(container)
+        (self._value,) = self._copies_of([self._value])
+        # Free the records before the copy is encoded.
+        for record in (self._originals, self._copies, self._objects, self._containers):
+            record.clear()
+        return self._value
+
+    def _copies_of(self, values: Any) -> list[Any]:
+        """Return the values of a collection, in which each recorded part is replaced by its copy."""
+        return list(map(self._copies.get, map(id, values), paced(values) if len(values) > _SHORT else values))
+
+    def _copy_tuple(self, original: tuple[Any, ...]) -> None:
+        """Copy a tuple. It cannot be filled later, so the tuples directly inside it are copied first."""
+        for inner in original:
+            if id(inner) in self._tuples:
+                self._copy_tuple(self._tuples.pop(id(inner)))
+        self._copies[id(original)] = tuple.__new__(type(original), self._copies_of(original))
+
+    def _fill_container(self, container: Any) -> None:
+        if isinstance(container, dict):
+            # The container's own `update` may do something else: that of a `Counter` adds to the old values.
+            dict.update(container, zip(list(container), self._copies_of(container.values()), strict=True))
+        else:
+            elements = self._copies_of(container)
+            container.clear()
+            container.extend(elements)
+
+    def _fill_objects(self, layout: Layout, objects: list[Any], columns: _Columns) -> None:
+        clones = self._copies_of(objects)
+        is_plain = _has_plain_attributes(type(objects[0]))
+        for name, column in columns.items():
+            kinds = set(map(type, column))
+            values = column if kinds <= IMMUTABLE else self._copies_of(column)
+            if is_plain and type(MISSING) not in kinds:
+                _store_all(layout, clones, name, values)
+                continue
+            for original, clone, old, new in zip(paced(objects), clones, column, values, strict=True):
+                # For a database row that cannot be sent, the layout has returned the original.
+                needs_value = old is not MISSING if is_plain else new is not old
+                if needs_value and clone is not original:
+                    layout.store(clone, name, new)
+
+
+def _copy_function(value: Any) -> Callable[[Any], Any] | None:
+    """Return the function that copies values like this one, which has no fields; None if they are shared."""
+    if (custom := custom_type_of(value)) is not None:
+        return custom.copy
+    return shared_copy if is_buffer(value) else None
+
+
+@functools.lru_cache(maxsize=1024)
+def _has_plain_attributes(cls: type) -> bool:
+    """Return whether the fields of a class that has a layout can be read and set without running any code."""
+    layout = layout_of(cls)
+    if type(layout) is not Layout or has_iterators(cls):
+        return False
+    descriptors = (inspect.getattr_static(cls, name, None) for name in layout.names)
+    return all(type(found) is types.MemberDescriptorType or not hasattr(found, "__set__") for found in descriptors)
+
+
+def _shallow_copies(layout: Layout, objects: list[Any]) -> list[Any]:
+    """Return objects that have the same attributes as these, including the attributes that are not sent."""
+    clones = list(map(layout.new, paced(objects)))
+    if hasattr(objects[0], "__dict__"):
+        _exhaust(map(dict.update, map(vars, paced(clones)), map(vars, objects)))
+    for name, slot in layout.slots.items():
+        if name not in layout.names:
+            for original, clone in zip(paced(objects), clones, strict=True):
+                try:  # noqa: SIM105 - `suppress` would take most of the time
+                    slot.__set__(clone, slot.__get__(original))
+                except AttributeError:  # The slot is empty.
+                    pass
+    return clones
+
+
+def _store_all(layout: Layout, objects: list[Any], name: str, values: list[Any]) -> None:
+    """Set one field in each of some objects, even if their class is frozen."""
+    if name in layout.slots:
+        _exhaust(map(layout.slots[name].__set__, paced(objects), values))
+    else:
+        _exhaust(map(object.__setattr__, paced(objects), repeat(name), values))
+
+
+def _exhaust(iterator: Iterator[Any]) -> None:
+    collections.deque(iterator, maxlen=0)

@@ -1,0 +1,114 @@
+"""A snapshot gives a copy of a value as it was, whatever has happened to the value since."""
+
+import collections
+import copy
+import dataclasses
+from typing import Any, NamedTuple
+
+import attrs
+import msgspec
+import numpy as np
+import pydantic
+import pytest
+
+from rpcnet._core.codec.snapshots import Snapshot
+
+
+@dataclasses.dataclass
+class Plain:
+    content: Any
+    number: int = 1
+
+
+@attrs.define
+class Slotted:
+    content: Any
+    number: int = 1
+
+
+class Model(pydantic.BaseModel):
+    content: Any
+    number: int = 1
+
+
+class Deprecated(Model):
+    old: int = pydantic.Field(0, deprecated=True)
+
+
+class Struct(msgspec.Struct):
+    content: Any
+    number: int = 1
+
+
+@dataclasses.dataclass
+class WithProperty(Plain):
+    @property
+    def number(self) -> int:
+        return self._cents
+
+    @number.setter
+    def number(self, euros: int) -> None:
+        self._cents = 100 * euros
+
+
+class Pair(NamedTuple):
+    first: Any
+    second: Any
+
+
+CONTAINERS = [
+    lambda part: [part, 1],
+    lambda part: ((part,), None),
+    lambda part: Pair(part, part),
+    lambda part: {"key": part, "other": 1},
+    lambda part: collections.deque([part]),
+    lambda part: collections.OrderedDict(key=part),
+    lambda part: collections.defaultdict(list, key=[part]),
+]
+
+
+@pytest.mark.parametrize("cls", [Plain, Slotted, Model, Deprecated, Struct, WithProperty])
+def test_later_changes_do_not_reach_the_copy_at_any_depth(cls: Any) -> None:
+    inner = [cls(content=[{number}]) for number in range(1500)]
+    outer = [cls(content=CONTAINERS[index % len(CONTAINERS)](part)) for index, part in enumerate(inner)]
+    value = {"all": outer, "first": inner[0]}
+    expected = copy.deepcopy(value)
+    snapshot = Snapshot(value)
+    for part in inner:
+        part.content[0].clear()
+        part.content.clear()
+        part.number = 2
+    for part in outer:
+        part.content = None
+    outer.clear()
+    clone = snapshot.copy()
+    assert clone == expected
+    assert repr(clone["all"][:9]) == repr(expected["all"][:9])
+    if cls is Model:
+        assert clone["first"].model_fields_set == {"content"}
+
+
+def test_an_array_is_copied_and_attributes_that_are_not_sent_are_kept() -> None:
+    value = Plain(np.zeros(1))
+    value.cache = "kept"
+    snapshot = Snapshot(value)
+    value.content[0] = 1
+    clone = snapshot.copy()
+    assert (clone.content[0], clone.cache) == (0, "kept")
+
+
+def test_a_part_that_occurs_twice_is_copied_once_even_in_a_cycle() -> None:
+    circle: list[Any] = []
+    circle += [Plain((circle,))] * 1000
+    clone = Snapshot(circle).copy()
+    assert clone is not circle
+    assert clone[0] is clone[-1]
+    assert clone[0].content[0] is clone
+
+
+def test_an_object_with_a_finalizer_is_not_copied() -> None:
+    class Temporary(Plain):
+        def __del__(self) -> None: ...
+
+    value = Temporary([])
+    assert Snapshot(value).copy() is value
