@@ -11,8 +11,9 @@ existed. An ordinary deep copy would prevent that, but takes even longer than th
 The rules of this file:
 
 * The copy has the same classes as its original. No constructor or validator runs.
-* A part that occurs several times is copied once, so the work only grows with the memory of the value, even if the
-  value contains itself.
+* A part that occurs several times has one copy, even if the value contains itself.
+* The first step blocks the event loop, and a node that is blocked for seconds is declared failed. So that step records
+  at most ``MAX_PARTS`` objects and containers. Any further parts are shared with the original.
 * Only the fields that are sent are recorded. The second step reads the other attributes of an object.
 * The keys of dicts and the elements of sets are hashable, and count as immutable.
 * Some parts are shared with the original, because only code of the application could copy them: subclasses of
@@ -26,9 +27,10 @@ import collections
 import contextlib
 import functools
 import inspect
+import operator
 import types
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, compress, repeat
+from itertools import chain, compress, islice, repeat
 from typing import Any
 
 from rpcnet._types.arrays import is_array
@@ -44,17 +46,68 @@ from .copies import IMMUTABLE, MISSING, Layout, are_immutable, layout_of
 
 CONTAINERS = frozenset({list, dict, set, *COLLECTIONS})
 """The standard mutable containers, including ``deque`` and the dicts of ``collections``, but not further subclasses."""
+MAX_PARTS = 2_000_000
+"""How many mutable parts a snapshot records at most."""
 _SET_FIELDS = "__pydantic_fields_set__"
 """The attribute of a pydantic model with the names of the fields that were set. It decides which fields are sent."""
 _SHORT = 1000
 """A loop over at most this many values need not let other threads run."""
-_Columns = dict[str, list[Any]]
-"""For each field of a class: its value in each of some objects."""
 
 
 def is_buffer(value: object) -> bool:
     """Return whether a value is an array, or other memory that can change."""
     return isinstance(value, (bytearray, memoryview)) or is_array(value)
+
+
+class _Objects:
+    """The state of some objects of one class."""
+
+    def __init__(self, layout: Layout, originals: list[Any]) -> None:
+        self._layout = layout
+        self.originals = originals
+        self.clones: list[Any] = []
+        """A new object for each original, once :meth:`create` has run."""
+        self._is_plain = _has_plain_attributes(originals[0].__class__)
+        self._set_names: list[str] = []
+        """For pydantic's models: the names of the fields that were set, for one object after the other."""
+        self._set_counts: list[int] = []
+        """How many of these names belong to each object."""
+        if self._is_plain:
+            columns = {name: _column(originals, name) for name in layout.names}
+        else:
+            # Reading or setting a field runs code, so only the layout can copy these objects, one by one.
+            self.clones = [layout.copy(original, lambda inner: inner) for original in originals]
+            rows = map(layout.values, self.clones)
+            columns = dict(zip(layout.names, map(list, zip(*rows, strict=True)), strict=False))
+        if self._is_plain and is_pydantic_model(type(originals[0])):
+            sets = _column(originals, _SET_FIELDS)
+            self._set_names = list(chain.from_iterable(sets))
+            self._set_counts = list(map(len, sets))
+        self._columns = columns
+        self.mutable = {name: column for name, column in columns.items() if not are_immutable(column)}
+        """The columns that have mutable values, or ``MISSING`` for a field that is not set."""
+
+    def create(self) -> None:
+        """Create the new objects, with the immutable fields as they were."""
+        if not self._is_plain:
+            return
+        self.clones = _shallow_copies(self._layout, self.originals)
+        for name, column in self._columns.items():
+            if name not in self.mutable:
+                _store_all(self._layout, self.clones, name, column)
+        if self._set_counts:
+            sets = map(set, map(islice, repeat(iter(self._set_names)), self._set_counts))
+            _store_all(self._layout, self.clones, _SET_FIELDS, sets)
+
+    def fill(self, copies_of: Callable[[list[Any]], list[Any]]) -> None:
+        """Give the new objects the copies of their mutable fields."""
+        for name, column in self.mutable.items():
+            copies = copies_of(column)
+            for original, clone, old, new in zip(paced(self.originals), self.clones, column, copies, strict=True):
+                needs_value = old is not MISSING if self._is_plain else new is not old
+                # For a database row that cannot be sent, the layout has returned the original.
+                if needs_value and clone is not original:
+                    self._layout.store(clone, name, new)
 
 
 class Snapshot:
@@ -66,33 +119,34 @@ class Snapshot:
         """The mutable parts by their ids. Keeping them alive ensures that no other object gets one of these ids."""
         self._copies: dict[int, Any] = {}
         """The copies by the ids of their originals. Until :meth:`copy` fills them, they contain original parts."""
-        self._objects: list[tuple[Layout, list[Any], _Columns]] = []
-        """For each class and level: the objects, and the values of their fields."""
+        self._objects: list[_Objects] = []
+        self._classes: set[type] = set()
+        """The classes of the parts that earlier levels have had."""
         self._tuples: dict[int, tuple[Any, ...]] = {}
         """The tuples that may contain mutable parts, and have no copy yet, by their ids."""
         self._containers: list[Any] = []
         """The copies of the containers that may contain mutable parts."""
         level = [value]
+        room = MAX_PARTS
         while level:
-            groups = self._new_parts(level)
-            level = list(chain.from_iterable(self._record(kind, parts) for kind, parts in groups.items()))
+            groups = _mutable_by_class(level)
+            level = []
+            for kind, found in groups.items():
+                if room and (parts := self._new_parts(kind, found[:room])):
+                    room -= len(parts)
+                    level += self._record(kind, parts)
 
-    def _new_parts(self, values: list[Any]) -> dict[type, list[Any]]:
-        """Return the mutable values that were not recorded yet, by their classes."""
-        kinds = set(map(type, values))
-        mutable_kinds = kinds - IMMUTABLE
-        if mutable_kinds != kinds:
-            values = list(compress(values, map(mutable_kinds.__contains__, map(type, values))))
-        by_id = dict(zip(map(id, values), values, strict=True))
+    def _new_parts(self, kind: Any, parts: list[Any]) -> list[Any]:
+        """Return the parts that were not recorded yet. Repetitions may stay where they cause little work."""
+        is_first_level = kind not in self._classes
+        self._classes.add(kind)
+        if is_first_level and _has_plain_attributes(kind):
+            return parts  # Recording an object twice is quicker than the search. A cycle brings its class up again.
+        by_id = dict(zip(map(id, parts), parts, strict=True))
         for known in by_id.keys() & self._originals.keys():
             del by_id[known]
         self._originals.update(by_id)
-        if len(mutable_kinds) == 1 and by_id:
-            return {mutable_kinds.pop(): list(by_id.values())}
-        groups = collections.defaultdict(list)
-        for part in by_id.values():
-            groups[type(part)].append(part)
-        return groups
+        return list(by_id.values())
 
     def _record(self, kind: Any, parts: list[Any]) -> Iterable[Any]:
         """Record some parts of one class, and return the values inside them that may be mutable."""
@@ -101,7 +155,9 @@ class Snapshot:
         if kind in CONTAINERS:
             return self._record_containers(kind, parts)
         if (layout := layout_of(kind)) is not None:
-            return self._record_objects(layout, parts)
+            objects = _Objects(layout, parts)
+            self._objects.append(objects)
+            return chain.from_iterable(objects.mutable.values())
         if kind is tuple or (issubclass(kind, tuple) and is_model(kind)):  # The latter is a named tuple.
             if are_immutable(chain.from_iterable(parts)):
                 return ()
@@ -127,30 +183,16 @@ class Snapshot:
         self._containers += copies
         return elements()
 
-    def _record_objects(self, layout: Layout, objects: list[Any]) -> Iterable[Any]:
-        kind = type(objects[0])
-        if _has_plain_attributes(kind):
-            names = (*layout.names, _SET_FIELDS) if is_pydantic_model(kind) else layout.names
-            columns = {name: list(map(getattr, objects, repeat(name), repeat(MISSING))) for name in names}
-        else:
-            # Reading or setting a field runs code, so only the layout can copy these objects, one by one.
-            copies = [layout.copy(original, lambda inner: inner) for original in objects]
-            self._copies.update(zip(map(id, objects), copies, strict=True))
-            columns = dict(zip(layout.names, map(list, zip(*map(layout.values, copies), strict=True)), strict=False))
-            columns = {name: column for name, column in columns.items() if not are_immutable(column)}
-        self._objects.append((layout, objects, columns))
-        return chain.from_iterable(column for column in columns.values() if not are_immutable(column))
-
     def copy(self) -> Any:
         """Return a copy of the value as it was. Other threads can run meanwhile. Each call returns the same copy."""
         # All objects must exist before any is filled, because they may refer to each other.
-        for layout, objects, _ in self._objects:
-            if _has_plain_attributes(type(objects[0])):
-                self._copies.update(zip(map(id, objects), _shallow_copies(layout, objects), strict=True))
+        for objects in self._objects:
+            objects.create()
+            self._copies.update(zip(map(id, paced(objects.originals)), objects.clones, strict=True))
         while self._tuples:
             self._copy_tuple(self._tuples.popitem()[1])
-        for layout, objects, columns in self._objects:
-            self._fill_objects(layout, objects, columns)
+        for objects in self._objects:
+            objects.fill(self._copies_of)
         for container in paced(self._containers):
             self._fill_container(container)
         (self._value,) = self._copies_of([self._value])
@@ -179,20 +221,27 @@ class Snapshot:
             container.clear()
             container.extend(elements)
 
-    def _fill_objects(self, layout: Layout, objects: list[Any], columns: _Columns) -> None:
-        clones = self._copies_of(objects)
-        is_plain = _has_plain_attributes(type(objects[0]))
-        for name, column in columns.items():
-            kinds = set(map(type, column))
-            values = column if kinds <= IMMUTABLE else self._copies_of(column)
-            if is_plain and type(MISSING) not in kinds:
-                _store_all(layout, clones, name, values)
-                continue
-            for original, clone, old, new in zip(paced(objects), clones, column, values, strict=True):
-                # For a database row that cannot be sent, the layout has returned the original.
-                needs_value = old is not MISSING if is_plain else new is not old
-                if needs_value and clone is not original:
-                    layout.store(clone, name, new)
+
+def _mutable_by_class(values: list[Any]) -> dict[type, list[Any]]:
+    """Return the values that may be mutable, by their classes."""
+    kinds = set(map(type, values))
+    mutable_kinds = kinds - IMMUTABLE
+    if mutable_kinds != kinds:
+        values = list(compress(values, map(mutable_kinds.__contains__, map(type, values))))
+    if len(mutable_kinds) == 1:
+        return {mutable_kinds.pop(): values}
+    groups = collections.defaultdict(list)
+    for value in values:
+        groups[type(value)].append(value)
+    return groups
+
+
+def _column(objects: list[Any], name: str) -> list[Any]:
+    """Return one field of each object; ``MISSING`` where it is not set."""
+    try:
+        return list(map(operator.attrgetter(name), objects))
+    except AttributeError:
+        return [getattr(original, name, MISSING) for original in objects]
 
 
 def _copy_function(value: Any) -> Callable[[Any], Any] | None:
@@ -203,8 +252,8 @@ def _copy_function(value: Any) -> Callable[[Any], Any] | None:
 
 
 @functools.lru_cache(maxsize=1024)
-def _has_plain_attributes(cls: type) -> bool:
-    """Return whether the fields of a class that has a layout can be read and set without running any code."""
+def _has_plain_attributes(cls: Any) -> bool:
+    """Return whether a class has fields, which can be read and set without running any code."""
     layout = layout_of(cls)
     if type(layout) is not Layout or has_iterators(cls):
         return False
@@ -218,7 +267,7 @@ def _shallow_copies(layout: Layout, objects: list[Any]) -> list[Any]:
     if hasattr(objects[0], "__dict__"):
         _exhaust(map(dict.update, map(vars, paced(clones)), map(vars, objects)))
     for name, slot in layout.slots.items():
-        if name not in layout.names:
+        if name not in (*layout.names, _SET_FIELDS):
             for original, clone in zip(paced(objects), clones, strict=True):
                 try:  # noqa: SIM105 - `suppress` would take most of the time
                     slot.__set__(clone, slot.__get__(original))
@@ -227,7 +276,7 @@ def _shallow_copies(layout: Layout, objects: list[Any]) -> list[Any]:
     return clones
 
 
-def _store_all(layout: Layout, objects: list[Any], name: str, values: list[Any]) -> None:
+def _store_all(layout: Layout, objects: list[Any], name: str, values: Iterable[Any]) -> None:
     """Set one field in each of some objects, even if their class is frozen."""
     if name in layout.slots:
         _exhaust(map(layout.slots[name].__set__, paced(objects), values))

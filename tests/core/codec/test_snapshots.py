@@ -3,6 +3,7 @@
 import collections
 import copy
 import dataclasses
+import operator
 from typing import Any, NamedTuple
 
 import attrs
@@ -11,6 +12,7 @@ import numpy as np
 import pydantic
 import pytest
 
+from rpcnet._core.codec import snapshots
 from rpcnet._core.codec.snapshots import Snapshot
 
 
@@ -104,6 +106,14 @@ def test_a_part_that_occurs_twice_is_copied_once_even_in_a_cycle() -> None:
     assert clone is not circle
     assert clone[0] is clone[-1]
     assert clone[0].content[0] is clone
+
+
+def test_parts_beyond_the_limit_are_shared(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshots, "MAX_PARTS", 3)
+    value = [Plain(number) for number in range(4)]
+    clone = Snapshot(value).copy()
+    assert clone == value
+    assert list(map(operator.is_, clone, value)) == [False, False, True, True]
 
 
 def test_an_object_with_a_finalizer_is_not_copied() -> None:
