@@ -48,7 +48,7 @@ import attrs
 
 from rpcnet._core.codec.bulky import Bulky
 from rpcnet._core.codec.shared_parts import own_bytes
-from rpcnet._core.codec.snapshots import Snapshot
+from rpcnet._core.codec.snapshots import copy_now
 from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet.errors import InvalidArgument
 
@@ -213,7 +213,7 @@ class ArgumentCopies:
         try:
             body = _encode(remote, arguments, may_block=not caller_waits)
         except Bulky:
-            args, kwargs = Snapshot(arguments).copy()
+            args, kwargs = copy_now(arguments)
             # This only happens with `caller_waits`. The caller cannot pile up such copies, so they use no budget.
             return CapturedCall(partial(remote, *args, **kwargs))
         args, kwargs = arguments

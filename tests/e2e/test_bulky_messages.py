@@ -470,7 +470,7 @@ class Bank:
             accounts[-1].cents = 0
 
         trio.lowlevel.spawn_system_task(withdraw)
-        return Ledger(NUMBERS, accounts)
+        return Ledger(Marks(NUMBERS), accounts)  # The native codec declines a subclass, so a thread encodes it.
 
     @rpcnet.rpc
     async def export(self) -> Ledger:

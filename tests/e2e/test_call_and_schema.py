@@ -390,8 +390,10 @@ def test_certificates_can_be_used_instead_of_a_secret(run: Runner, tmp_path: Pat
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--workers", "1")])
 def test_the_code_of_classes_runs_once_on_the_arguments(run: Runner, options: tuple[str, ...]) -> None:
-    with serving(*options, application="_signups:Signups") as server:
-        call = ("call", "--node", server.address)
+    with process("run", "_signups:Signups", "--profile", "local", "--json", *options) as popen:
+        while "address" not in (event := json.loads(line_of(popen.stdout))):
+            pass  # A slow start is reported first.
+        call = ("call", "--node", event["address"])
         signup = '{"password": "a", "is_admin": true}'
         assert run(*call, "Signups.register", f"signup={signup}").value == "hash of a, False"
         assert run(*call, "Signups.register_all", stdin=signup.encode()).value == ["hash of a"]

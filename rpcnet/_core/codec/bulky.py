@@ -41,6 +41,10 @@ BULKY_ELEMENTS = 100_000
 """A value whose containers have more elements is encoded in a thread. A smaller one takes about a tenth of a second."""
 BULKY_PART_BYTES = 4 << 20
 """A value is also encoded in a thread if one long container in it takes more bytes, as with large objects."""
+NATIVE_BULKY_ELEMENTS = 4_000_000
+"""Takes the place of ``BULKY_ELEMENTS`` if the native codec encodes a whole value."""
+NATIVE_BULKY_BYTES = 64 << 20
+"""Takes the place of ``BULKY_PART_BYTES`` if the native codec encodes a whole value."""
 MAX_VALUES = 1 << 25
 """The default limit on the values of a message. It bounds the memory: one byte can become a list of 88 bytes."""
 

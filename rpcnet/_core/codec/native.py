@@ -14,8 +14,8 @@ The rules of this file:
   ``split.py``. Take an ``Order`` that has a validator, and a list of thousands of plain ``Line`` objects. The Python
   codec *packs* the order into plain data, here a dict, and *unpacks* it at the receiver. The native codec converts the
   list, which is called a *piece*.
-* A *bulky* value has too many elements for the event loop. The native codec treats such values as the Python codec
-  does, and calls ``checkpoint`` at intervals; see ``bulky.py``.
+* A *bulky* value has too many elements for the event loop. The native codec is quicker, so its limits are higher.
+  In a thread, it calls ``checkpoint`` at intervals; see ``bulky.py``.
 """
 
 from __future__ import annotations
@@ -28,7 +28,16 @@ import attrs
 from rpcnet._types.fields import UNSET_KEY
 from rpcnet.service import MethodDefinition
 
-from .bulky import BULKY_BYTES, BULKY_PART_BYTES, Bulky, checkpoint, has_more_values, is_bulky
+from .bulky import (
+    BULKY_BYTES,
+    BULKY_PART_BYTES,
+    NATIVE_BULKY_BYTES,
+    NATIVE_BULKY_ELEMENTS,
+    Bulky,
+    checkpoint,
+    has_more_values,
+    is_bulky,
+)
 from .cbor import Encoded
 from .collisions import MAX_COLLISIONS, STEPS_PER_KEY
 from .conversion import HUGE, MEASURED, Conversions
@@ -208,7 +217,7 @@ class NativeCodecs:
             return Native(), conversions
         limits = attrs.evolve(self._limits, reads_zones=has_zones)
         plan = join(list(map(self._planner.of, annotations)))
-        codec = self.engine(plan, limits)
+        codec = self.engine(plan, _for_whole_messages(limits))
 
         # In the usual case, the native codec converts whole messages in both directions. Two kinds of parts rule that
         # out: parts that it never receives, and parts that it might decline to send, such as an array that may be long.
@@ -227,6 +236,15 @@ class NativeCodecs:
         # it finishes only the pieces, and leaves the rest as plain data.
         reader = self.engine(join(list(map(self._split_planner.of, annotations))), limits)
         return Native(codec, reader, self._packed, split), conversions
+
+
+def _for_whole_messages(limits: Limits) -> Limits:
+    """Return the limits with which the native codec encodes a value that needs no help from Python.
+
+    That takes less time than the snapshot for a thread would, so far more of such values are encoded in the event loop.
+    """
+    elements = max(limits.bulky_elements, NATIVE_BULKY_ELEMENTS)
+    return attrs.evolve(limits, bulky_elements=elements, bulky_bytes=NATIVE_BULKY_BYTES)
 
 
 def decode_long(codec: Codec, body: bytes | bytearray | ReceivedParts | Parts, max_values: int) -> Any:

@@ -20,7 +20,7 @@ The rules of this file:
 Start reading at the two entry points at the end. Each begins with a :class:`_DeepCopy`, which an exception may stop::
 
     entry point          stopped by     what happens then
-    copy_of_arguments    Bulky          a `Snapshot` makes the copy instead
+    copy_of_arguments    Bulky          `copy_now` makes the copy instead
     copy_of_result       Bulky          the caller gets the exception; it is never raised with `may_block`
     copy_of_result       _LongBuffer    a second `_DeepCopy` skips the buffers to which only the result refers
 """
@@ -41,7 +41,7 @@ from .buffer_copies import LONG_BUFFER, own_copy, shared_copy
 from .bulky import BULKY_ELEMENTS, Bulky, paced
 from .copies import IMMUTABLE, are_immutable, difference, layout_of
 from .ownership import ownership
-from .snapshots import CONTAINERS, Snapshot, is_buffer
+from .snapshots import CONTAINERS, copy_now, is_buffer
 
 _MOST_TEXT_BYTES = 128 << 20
 """Above this much text, a data frame gets a ``deepcopy``. It is probably too large to send, so encoding is wasted."""
@@ -168,7 +168,7 @@ def copy_of_arguments(value: Any) -> Any:
     try:
         return _copy_or_keep(_DeepCopy(shared_copy, may_block=False).of, value)
     except Bulky:
-        return Snapshot(value).copy()
+        return copy_now(value)
 
 
 class _LongBuffer(Exception):

@@ -48,6 +48,8 @@ CONTAINERS = frozenset({list, dict, set, *COLLECTIONS})
 """The standard mutable containers, including ``deque`` and the dicts of ``collections``, but not further subclasses."""
 MAX_PARTS = 2_000_000
 """How many mutable parts a snapshot records at most."""
+MAX_PARTS_IN_LOOP = 250_000
+"""The same if the event loop must create the copy too, which takes several times as long."""
 _SET_FIELDS = "__pydantic_fields_set__"
 """The attribute of a pydantic model with the names of the fields that were set. It decides which fields are sent."""
 _SHORT = 1000
@@ -113,7 +115,7 @@ class _Objects:
 class Snapshot:
     """The state that a value has when this object is created."""
 
-    def __init__(self, value: Any) -> None:
+    def __init__(self, value: Any, max_parts: int = MAX_PARTS) -> None:
         self._value = value
         self._originals: dict[int, Any] = {}
         """The mutable parts by their ids. Keeping them alive ensures that no other object gets one of these ids."""
@@ -127,7 +129,7 @@ class Snapshot:
         self._containers: list[Any] = []
         """The copies of the containers that may contain mutable parts."""
         level = [value]
-        room = MAX_PARTS
+        room = max_parts
         while level:
             groups = _mutable_by_class(level)
             level = []
@@ -220,6 +222,11 @@ class Snapshot:
             elements = self._copies_of(container)
             container.clear()
             container.extend(elements)
+
+
+def copy_now(value: Any) -> Any:
+    """Return a copy of a bulky value, for code in the event loop that cannot wait for a thread."""
+    return Snapshot(value, MAX_PARTS_IN_LOOP).copy()
 
 
 def _mutable_by_class(values: list[Any]) -> dict[type, list[Any]]:

@@ -26,7 +26,7 @@ from _contracts import NATIVE, Color, Page, Rights, Strange, Tree, codec
 import rpcnet
 from rpcnet._core.codec import bulky
 from rpcnet._core.codec import method_codec as values
-from rpcnet._core.codec.bulky import BULKY_ELEMENTS, Abandoned, Bulky
+from rpcnet._core.codec.bulky import BULKY_ELEMENTS, BULKY_PART_BYTES, NATIVE_BULKY_ELEMENTS, Abandoned, Bulky
 from rpcnet._core.codec.method_codec import compile_method
 from rpcnet._core.codec.typed_arrays import LongBody, Parts, ReceivedParts, own_body
 from rpcnet.service import MethodDefinition, Parameter, Shape, definition_of
@@ -458,6 +458,21 @@ def native_codec(annotation: Any, max_bytes: int = 1 << 27) -> Any:
     return codec(annotation, result=annotation, max_bytes=max_bytes, engine=NATIVE)
 
 
+@pytest.fixture
+def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the native codec the limits of the Python codec, which smaller values exceed."""
+    monkeypatch.setattr("rpcnet._core.codec.native.NATIVE_BULKY_ELEMENTS", BULKY_ELEMENTS)
+    monkeypatch.setattr("rpcnet._core.codec.native.NATIVE_BULKY_BYTES", BULKY_PART_BYTES)
+
+
+def test_the_native_codec_encodes_more_elements_without_a_thread() -> None:
+    writer = native_codec(list[int]).result._native.writer
+    assert len(writer.encode([1] * NATIVE_BULKY_ELEMENTS, False)) > NATIVE_BULKY_ELEMENTS
+    with pytest.raises(Bulky):
+        writer.encode([1] * (NATIVE_BULKY_ELEMENTS + 1), False)
+
+
+@pytest.mark.usefixtures("low_limits")
 @pytest.mark.parametrize(
     ("annotation", "value"),
     [
@@ -482,6 +497,7 @@ class Fork:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("low_limits")
 def test_a_tree_without_containers_may_be_bulky() -> None:
     one, tree = native_codec(Fork).result._native.writer, Fork(None, None)
     for _ in range(BULKY_ELEMENTS.bit_length() - 1):

@@ -182,11 +182,11 @@ def test_a_result_keeps_only_the_long_arrays_that_are_its_own():
     assert not np.shares_memory(second, kept)
 
 
-def test_the_event_loop_copies_only_the_outer_parts_of_a_bulky_value():
+def test_the_event_loop_copies_bulky_arguments_but_no_bulky_result():
     rows = [Box(1)] * (BULKY_ELEMENTS + 1)
     made = copy_of_arguments(rows)
     assert made is not rows
-    assert made[0] is rows[0]
+    assert made[0] is not rows[0]
     with pytest.raises(Bulky):
         copy_of_result([rows], may_block=False)
     assert copy_of_result([rows], may_block=True)[0] is not rows[0]

@@ -12,7 +12,6 @@ import numpy as np
 import pydantic
 import pytest
 
-from rpcnet._core.codec import snapshots
 from rpcnet._core.codec.snapshots import Snapshot
 
 
@@ -108,10 +107,9 @@ def test_a_part_that_occurs_twice_is_copied_once_even_in_a_cycle() -> None:
     assert clone[0].content[0] is clone
 
 
-def test_parts_beyond_the_limit_are_shared(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshots, "MAX_PARTS", 3)
+def test_parts_beyond_the_limit_are_shared() -> None:
     value = [Plain(number) for number in range(4)]
-    clone = Snapshot(value).copy()
+    clone = Snapshot(value, max_parts=3).copy()
     assert clone == value
     assert list(map(operator.is_, clone, value)) == [False, False, True, True]
 
