@@ -65,6 +65,7 @@ from rpcnet._core.broadcast.user_events import UserState, UserStatistics
 from rpcnet._core.builtin_contracts import Keys
 from rpcnet._core.calls.bodies import Hello
 from rpcnet._core.detector.detector_snapshot import DetectorSnapshot, DetectorStatistics
+from rpcnet._core.handover import EXCLUSIVE_TAG
 from rpcnet._core.membership.gossip import GossipQueue
 from rpcnet._core.membership.members import FIRST_VITALS, MemberRecord, check_metadata, node_id_of
 from rpcnet._core.partition.departure import CHECK_INTERVAL, Departure
@@ -113,7 +114,11 @@ from .server import ServerAssembly, ServerSettings
 if TYPE_CHECKING:
     from rpcnet._dashboard import ClusterSource
 
+    from .handover import ClusterSide
+
 log = logging.getLogger("rpcnet.node")
+_LONE_PROBES = 2
+"""Probe intervals for which a node that is its own seed opens no exclusive value, in case it has been restarted."""
 
 
 class NodeAssembly(ServerAssembly):
@@ -141,6 +146,8 @@ class NodeAssembly(ServerAssembly):
     """Whether the supervised tasks are being started or have started, so that membership can take commands."""
     _expects_peers_until = -math.inf
     """The time until which the node expects to meet other nodes; minus infinity if it has no seeds."""
+    _joined_at = math.inf
+    """When the join ended, or the start of a node that has no seeds."""
 
     def __init__(
         self,
@@ -292,6 +299,43 @@ class NodeAssembly(ServerAssembly):
         self._check_metadata(self.name, self.tags)
         self.local = attrs.evolve(self.local, tags=self._with_periodic(self.tags), services=self.table.service_names)
 
+    def _prepare_handovers(self) -> None:
+        super()._prepare_handovers()
+        self.local = attrs.evolve(self.local, tags=self._with_periodic(self.tags))
+
+    def _cluster_side(self) -> ClusterSide:
+        from .handover import ClusterSide  # noqa: PLC0415 - already imported by `_prepare_handovers`
+
+        return ClusterSide(
+            node=self._node,
+            id=self.local.id,
+            boot_id=self.local.boot_id,
+            hub=self.hub,
+            snapshot=self.registry.snapshot,
+            is_writable=lambda: self.membership.writable,
+            knows_its_peers=self._knows_its_peers,
+        )
+
+    def _knows_its_peers(self) -> bool:
+        """Return whether the node knows the other members well enough to open its first exclusive value."""
+        now = trio.current_time()
+        others = [node for node in self.registry.nodes() if node.is_usable and node.id != self.local.id]
+        if others:
+            # Large tags arrive after the join, and say whether a member has exclusive values.
+            has_joined = now >= self._joined_at or not self._must_join
+            return has_joined and all(node.meta_version > 0 for node in others)
+        if not self._book:
+            return now >= self._joined_at
+        # The node is its own seed. If it was restarted, the members still probe its address.
+        has_listened = now >= self._joined_at + _LONE_PROBES * self.config.detector.probe_interval
+        is_probed = self.endpoint.membership.count_pings() > 0
+        return has_listened and (not is_probed or now >= self._expects_peers_until)
+
+    def _note_joined(self) -> None:
+        self._joined_at = trio.current_time()
+        if self._handovers is not None:
+            self._handovers.tick_soon()
+
     def _is_ready_elsewhere(self, service: str) -> bool:
         """Return whether another live node is ready for calls of a service."""
         others = (node for node in self.registry.alive() if node.id != self.local.id)
@@ -348,7 +392,7 @@ class NodeAssembly(ServerAssembly):
     def _check_metadata(self, name: str, tags: Mapping[str, str]) -> None:
         """Raise ``ConfigError`` if a record with this name and these tags would be invalid or too large."""
         methods = self._single_periodic_methods()
-        longest = with_periodic(tags, methods, methods)  # Usually, the node lists fewer methods.
+        longest = with_periodic(self._with_exclusive(tags), methods, methods)  # Usually, the node lists fewer methods.
         check_metadata(name, longest, self.table.service_names, self.config.gossip.max_metadata_bytes)
 
     def _single_periodic_methods(self) -> dict[str, float]:
@@ -358,12 +402,18 @@ class NodeAssembly(ServerAssembly):
         }
         return {name: schedule.every for name, schedule in schedules.items() if schedule and not schedule.on_each}
 
+    def _with_exclusive(self, tags: Mapping[str, str]) -> Mapping[str, str]:
+        """Return tags plus an internal tag with the node's methods that have ``@loaded(exclusive=True)``."""
+        application_tags = {name: value for name, value in tags.items() if name != EXCLUSIVE_TAG}
+        return application_tags if self._handovers is None else application_tags | self._handovers.tags
+
     def _with_periodic(self, tags: Mapping[str, str]) -> dict[str, str]:
         """Return tags plus an internal tag with the periodic methods that this node offers to run.
 
         All nodes read this tag to agree on which node is chosen for each method. Methods that run on every node are
-        not listed.
+        not listed. The result also has the tag of exclusive methods.
         """
+        tags = self._with_exclusive(tags)
         names = set(self._single_periodic_methods())
         # `self._periodic` makes the periodic calls. It is None until the tasks start; the port may not be open then.
         if self._periodic is not None and self.endpoint.draining.is_set():
@@ -542,7 +592,7 @@ class NodeAssembly(ServerAssembly):
         seeding = SeedTask(bus=self.bus, seeds=book, config=self.config.gossip, rng=child(self.rng))
         await nursery.start(seeding.run)
         if book and self.config.join == "background":
-            nursery.start_soon(self._joiner.keep_joining, book)
+            nursery.start_soon(self._join_in_background)
         if self._guessed_address is not None:
             environment = self._guessed_address.environment
             nursery.start_soon(self._joiner.check_guessed_address, environment, name="rpcnet address check")
@@ -555,6 +605,10 @@ class NodeAssembly(ServerAssembly):
                 self.dashboard_url = await nursery.start(self._dashboard, self._dashboard_source())
             except ConfigError as error:
                 self._dashboard_error = error
+
+    async def _join_in_background(self) -> None:
+        await self._joiner.keep_joining(self._book)
+        self._note_joined()
 
     async def _follow_readiness(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Tell the cluster about each change of readiness, until cancelled.
@@ -582,6 +636,8 @@ class NodeAssembly(ServerAssembly):
         if self._dashboard_error is not None:
             raise self._dashboard_error
         if not self._must_join:
+            if not self._seeds:  # The nodes in a snapshot file may all have been stopped.
+                self._note_joined()
             await trio.lowlevel.checkpoint()
             return
         try:
@@ -595,6 +651,7 @@ class NodeAssembly(ServerAssembly):
             log.warning("%s found none of the nodes it knew and starts alone: %s", self.name, error)
         # When the user's block begins, `membership.writable` should be based on real answers of the quorum.
         await await_first_proof(self.bus)
+        self._note_joined()
         if is_joining(self.bus):  # With LeaseQuorum, the node has counted as not writable until now.
             self.bus.post(RequiredJoin(is_pending=False))
             if self.membership.writable:

@@ -27,7 +27,7 @@ from rpcnet._processes.described import Described, definition_from
 from rpcnet._processes.forwarding import Forwarder
 from rpcnet._processes.launching import Launcher
 from rpcnet._processes.node_log import NodeLog
-from rpcnet._processes.process import WorkerProcess
+from rpcnet._processes.process import KeeperOfProcesses, WorkerProcess
 from rpcnet._processes.supervisor import PoolSupervisor
 from rpcnet._services.application import (
     ApplicationConfigError,
@@ -74,6 +74,8 @@ class ProcessPools:
         self._on_complete = on_complete
         self._is_ready_elsewhere = is_ready_elsewhere
         self._supervisors: list[PoolSupervisor] = []
+        self.exclusive_methods: dict[str, bool] = {}
+        """The methods with ``@loaded(exclusive=True)`` in the worker processes, and whether each saves its values."""
 
     async def load_here(self) -> list[object]:
         """Load the applications into this process, for a simulation, and return their service objects."""
@@ -145,6 +147,7 @@ class ProcessPools:
         number = 0
         for described in services:
             definition = definition_from(described)
+            self.exclusive_methods.update(described.get("exclusive", {}))
             forwarders = {}
             supervisor.definitions.append(definition)
             for name, method in {**definition.methods, **definition.periodic}.items():
@@ -156,8 +159,13 @@ class ProcessPools:
                 number += 1
             self._table.add_forwarded(definition, described["hashes"], forwarders)
 
-    async def begin(self, node: Mapping[str, object]) -> None:
-        """Tell the worker processes that the node runs, and wait until each pool takes calls."""
+    async def begin(self, node: Mapping[str, object], keeper: KeeperOfProcesses | None) -> None:
+        """Tell the worker processes that the node runs, and wait until each pool takes calls.
+
+        ``keeper`` decides which process has the key of an exclusive value; None if there are no such values.
+        """
+        for supervisor in self._supervisors:
+            supervisor.keeper = keeper
         for supervisor in self._supervisors:
             # The processes have received the other facts about the node, such as the credentials, at their start.
             await supervisor.begin({"services": node.get("services", ())})

@@ -94,6 +94,7 @@ from .lifetime import serving
 if TYPE_CHECKING:
     from rpcnet._processes.app_metrics import Part
 
+    from .handover import ClusterSide, Handovers
     from .pools import ProcessPools
 
 log = logging.getLogger("rpcnet.node")
@@ -175,6 +176,8 @@ class ServerAssembly:
 
     lifetimes: ServiceLifetimes | None = None
     """Enters and leaves the service objects; None until :meth:`run` has prepared them."""
+    _handovers: Handovers | None = None
+    """Decides which process has the key of an exclusive value; None without ``@loaded(exclusive=True)``."""
     waits_for_services = False
     """Whether the service objects may take any time to exit, because whoever stops the process can kill it."""
 
@@ -306,6 +309,8 @@ class ServerAssembly:
 
         await self._assemble(environment, security)
         self._has_bound_port = True
+        if not self.pools:
+            self._prepare_handovers()
         self._before_start()
 
         self._lifetime = serving(self, self._after_start, self.name)
@@ -401,8 +406,10 @@ class ServerAssembly:
                 await nursery.start(self.endpoint.run)
                 for name, task_factory in self._tasks().items():
                     await nursery.start(self._supervise, name, task_factory, on_crash, name=f"rpcnet {name}")
+                if self._handovers is not None:
+                    nursery.start_soon(self._handovers.run, name="rpcnet handovers")
                 if self._processes is not None:
-                    await self._processes.begin(self._for_processes())
+                    await self._processes.begin(self._for_processes(), self._handovers)
                 await self._start_more(nursery)
                 self._has_started = True
                 task_status.started()
@@ -469,6 +476,26 @@ class ServerAssembly:
         """Finish the setup that depends on all services, now that the pools have added theirs to the table."""
         self.table.check_limits()
         self.health.know(self.table.service_names)
+        self._prepare_handovers()
+
+    def _prepare_handovers(self) -> None:
+        """Prepare the protocol of exclusive values if any service has them, now that all services are known."""
+        caches = self.table.loaded.exclusive
+        methods = {name: cache.saves for name, cache in caches.items()}
+        if self._processes is not None:
+            methods |= self._processes.exclusive_methods
+        if not methods:
+            return
+        from .handover import Handovers  # noqa: PLC0415 - most programs have no exclusive values
+
+        cluster = self._cluster_side()
+        self._handovers = Handovers(methods, caches, self.config, self.read_clock, cluster)
+        if cluster is not None:
+            self.table.add(self._handovers.service())
+
+    def _cluster_side(self) -> ClusterSide | None:
+        """Return what the protocol of exclusive values needs from a cluster. A standalone server has none."""
+        return None
 
     def _is_ready_elsewhere(self, service: str) -> bool:
         """Return whether another node is ready for a service. A standalone server knows no other nodes."""
@@ -619,6 +646,8 @@ class ServerAssembly:
     async def _begin_draining(self) -> None:
         """Reject new calls, and notify the callers. A checkpoint."""
         self.endpoint.drain()
+        if self._handovers is not None:
+            self._handovers.drain()
         await trio.lowlevel.checkpoint()
 
     def begin_stop(self) -> float:
@@ -633,9 +662,15 @@ class ServerAssembly:
         The name comes from a node, which extends this method to leave its cluster. The service objects stay entered.
         """
         has_drained = self._drain_seconds is not None
-        if has_drained:
-            return
         began_at = self.begin_stop()
+        if not has_drained:
+            await self._drain_in_time(began_at)
+        if self._handovers is not None:
+            await self._handovers.leave(began_at + self.config.drain_timeout)
+            self._drain_seconds = trio.current_time() - began_at
+
+    async def _drain_in_time(self, began_at: float) -> None:
+        """Drain until ``drain_timeout`` has passed since a time, and then refuse what still waits or arrives."""
         with trio.move_on_at(began_at + self.config.drain_timeout):
             await self.drain()
         if self.endpoint.calls.active:
@@ -699,4 +734,6 @@ class ServerAssembly:
         }
         if self._processes is not None:
             self._processes.add_counters(counters)
+        if self._handovers is not None:
+            self._handovers.add_counters(counters)
         return counters

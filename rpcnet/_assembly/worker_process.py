@@ -27,7 +27,7 @@ import pickle
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from types import MappingProxyType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import attrs
 import trio
@@ -58,6 +58,7 @@ from rpcnet._processes.serving import ProcessServer, header_of, report_trace
 from rpcnet._processes.wear import Wear
 from rpcnet._services.application import Arguments, import_middleware, make_services
 from rpcnet._services.code import code_of, stamps
+from rpcnet._services.loaded import exclusive_methods_of
 from rpcnet._util.app_context import AppContext, app_context
 from rpcnet._util.context import logged_as, own_node
 from rpcnet._util.hidden import Hidden
@@ -66,10 +67,14 @@ from rpcnet._util.threads import enter_run
 from rpcnet.call import CallHost, Peer, ServerCall
 from rpcnet.client import ClientHost, ClusterClient
 from rpcnet.config import HIGHEST_MESSAGE_BYTES, RpcConfig
+from rpcnet.errors import ConfigError
 from rpcnet.service import definition_of
 
 from .client import ClientAssembly
 from .common import check_seeds
+
+if TYPE_CHECKING:
+    from rpcnet._processes.handover_link import NodeLink
 
 _OF_THE_CLIENT = ("stub", "open_nursery", "workers", "registry", "events")
 """The attributes of a node that :class:`ParentNode` takes from the client of the worker process."""
@@ -230,6 +235,7 @@ class WorkerProcessAssembly:
             services, config, host, middleware, is_complete=False, home_of=homes.home_of, validator_home=validator_home
         )
         self._health.know(self._table.service_names)
+        self._link_exclusive_values(settings)
 
         # After too many calls, or with too much memory, the process asks the node to replace it.
         wear = Wear(settings["max_calls"], settings["max_memory_bytes"], lambda *why: sock.tell(Message.WORN_OUT, why))
@@ -242,6 +248,18 @@ class WorkerProcessAssembly:
         """Cancelling this scope stops the process."""
         self._crash: Exception | None = None
         """The error that a service has raised after its start. :meth:`run` raises it at the end."""
+
+    def _link_exclusive_values(self, settings: Mapping[str, Any]) -> None:
+        """Let the methods with ``@loaded(exclusive=True)`` get their keys from the node."""
+        self._link: NodeLink | None = None
+        caches = self._table.loaded.exclusive
+        if not caches:
+            return
+        if not settings.get("hands_keys_over"):
+            raise ConfigError(f"{', '.join(caches)}: exclusive=True needs a node of this release; restart the node")
+        from rpcnet._processes.handover_link import NodeLink  # noqa: PLC0415 - most programs have no exclusive values
+
+        self._link = NodeLink(self._socket, self._table.loaded)
 
     async def run(self, inspection: int, parts: int) -> None:
         """Enter the services, serve until the node says stop or is gone, and leave the services.
@@ -294,7 +312,9 @@ class WorkerProcessAssembly:
         """Return the description of a service for the node, with the *place* of each method: task, thread or batch."""
         definition = definition_of(service)
         places = {name: place_of(service, method) for name, method in definition.methods.items()}
-        return {**describe(definition), "places": places}
+        methods = exclusive_methods_of(type(service), definition.name)
+        exclusive = {name: loader.save is not None for loader, name in methods.items()}
+        return {**describe(definition), "places": places, "exclusive": exclusive}
 
     def _count_client(self) -> dict[str, Any]:
         """Return the counters of the calls that this process has made, for the node's statistics."""
@@ -317,11 +337,16 @@ class WorkerProcessAssembly:
             self._drain(argument)
         elif message is Message.METRICS:
             self._metrics_wanted.release()
+        elif message is Message.HANDOVER and self._link is not None:
+            self._link.take(argument)
         else:  # Message.STOP
             if argument is not None:
                 self._exit_timeout = argument
                 self._reports_leaving = True
-            self._serving.cancel()
+            if self._link is None:
+                self._serving.cancel()
+            else:  # The saves need the node's leases, so the socket must still be read.
+                self._link.save_all(then=self._serving.cancel)
 
     def _drain(self, argument: Any) -> None:
         """Begin to drain, which means to finish the running calls before this process ends.
@@ -333,6 +358,8 @@ class WorkerProcessAssembly:
             [elsewhere, seconds]    the node drains: the services that other nodes have, and the time until the end
         """
         self._draining.set()
+        if self._link is not None:
+            self._link.drain()
         if not argument:
             return  # This process is only being replaced, so it finishes all of its calls.
         # `hand_back` refuses the waiting calls of the services in `elsewhere`, so that their callers try other nodes.

@@ -56,12 +56,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Hash
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import trio
 
 from rpcnet._middleware.middleware import sole_error
-from rpcnet._services.loaded import LoadedStatistics, Loader, loaders_of, served_caches
+from rpcnet._services.loaded import Cache, LoadedStatistics, Loader, exclusive_methods_of, loaders_of, served_caches
 from rpcnet._util.app_context import app_context
 from rpcnet._util.context import inherited_deadline, own_node, served_call
 from rpcnet._util.error_copies import copy_of_error
@@ -75,12 +75,16 @@ from rpcnet._util.threads import (
 from rpcnet.errors import DeadlineExceeded, ResourceExhausted, StatusError, Unavailable
 from rpcnet.service import ServiceDefinition
 
+from .abandoning import CLEANUP_TIMEOUT
 from .batcher import noted_for_batch, while_batch_is_blocked
 from .errors import is_or_has
 from .loaded_entries import Entry, Use, choose_to_pause
 from .reloads import Reloads
 from .threads.limiter import ThreadLimiter
 from .value_collector import SLOW_LOAD, ValueCollector, may_have_cycle
+
+if TYPE_CHECKING:
+    from .exclusive_values import ExclusiveCache
 
 log = logging.getLogger("rpcnet.rpc")
 _REVIEW_INTERVAL = 0.1
@@ -568,6 +572,8 @@ class LoadedValues:
     thread: int
     now: Callable[[], float]
     """Returns the time of Trio, in any thread."""
+    lifetime_task: trio.lowlevel.Task
+    """The task that enters and leaves the services."""
     _nursery: trio.Nursery
     _context: Context
 
@@ -582,30 +588,45 @@ class LoadedValues:
         """Called with a value that is loaded again and again, and the seconds since its previous load."""
         self.on_load: Callable[[Entry], object] = lambda _: None
         """Called when the load of a value begins, and again when it is open."""
-        self._by_object: dict[int, dict[Loader, ValueCache]] = {}
+        self._by_object: dict[int, dict[Loader, Cache]] = {}
         """The caches of each service object, by the ``id()`` of that object."""
         self.caches: list[ValueCache] = []
+        self.exclusive: dict[str, ExclusiveCache] = {}
+        """The caches of the methods with ``exclusive=True``, by name. They are not among ``caches``."""
         self._changes = trio.lowlevel.ParkingLot()
         """Where :meth:`closing_unused` waits for a value to be opened or closed."""
 
     def __bool__(self) -> bool:
         """Return whether there are any caches."""
-        return bool(self.caches)
+        return bool(self._by_object)
 
     def add(self, service: object, definition: ServiceDefinition) -> bool:
         """Create the caches of a service object; return whether they need an asyncio loop."""
-        caches = {
-            loader: ValueCache(f"{definition.name}.{name}", loader, self, in_asyncio=definition.asyncio)
-            for loader, name in loaders_of(type(service)).items()
-        }
+        caches: dict[Loader, Cache] = {}
+        for loader, name in loaders_of(type(service)).items():
+            if not loader.is_exclusive:
+                cache = ValueCache(f"{definition.name}.{name}", loader, self, in_asyncio=definition.asyncio)
+                self.caches.append(cache)
+                caches[loader] = cache
+        for loader, name in exclusive_methods_of(type(service), definition.name).items():
+            caches[loader] = self._add_exclusive(name, loader, service, definition)
         if caches:
             self._by_object[id(service)] = caches
-            self.caches += caches.values()
         return definition.asyncio and any(loader.is_async for loader in caches)
+
+    def _add_exclusive(self, name: str, loader: Loader, service: object, definition: ServiceDefinition) -> Cache:
+        from .exclusive_values import ExclusiveCache  # noqa: PLC0415 - most programs have no exclusive values
+
+        self.threads.services_with_lines.add(definition.name)
+        self.exclusive[name] = ExclusiveCache(
+            name, loader, loader.saver_of(service), self, in_asyncio=definition.asyncio
+        )
+        return self.exclusive[name]
 
     def statistics(self) -> dict[str, LoadedStatistics]:
         """Return the counters by method."""
-        return {cache.name: cache.statistics() for cache in self.caches}
+        shared = {cache.name: cache.statistics() for cache in self.caches}
+        return shared | {name: cache.statistics() for name, cache in self.exclusive.items()}
 
     def start_task(self, function: Callable[[], Awaitable[None]], name: str) -> None:
         """Start the task of a value. It sees the variables that the application has set, and none of any call."""
@@ -627,6 +648,7 @@ class LoadedValues:
         self.token = trio.lowlevel.current_trio_token()
         self.thread = threading.get_ident()
         self.now = trio.lowlevel.current_clock().current_time
+        self.lifetime_task = trio.lowlevel.current_task()
         node = own_node.get()
         failure = None
         try:
@@ -636,13 +658,14 @@ class LoadedValues:
                 # Register the caches where the `@loaded` methods look for them. Several nodes may serve one object.
                 for identity, caches in self._by_object.items():
                     served_caches.setdefault(identity, {})[node] = caches
+                for name, exclusive in self.exclusive.items():
+                    self.start_task(exclusive.run, name)
                 try:
                     yield
                 except Exception as error:  # noqa: BLE001 - raised again below, without a group
                     failure = error
                 finally:
-                    for cache in self.caches:
-                        cache.stop()
+                    self._stop()
         finally:
             for identity in self._by_object:
                 del served_caches[identity][node]
@@ -657,7 +680,24 @@ class LoadedValues:
         try:
             yield
         finally:
-            for cache in self.caches:
-                cache.stop()
+            # A node saves its exclusive values before it leaves. So some are only left if a service has crashed, whose
+            # nursery then cancels this code.
+            saving = [cache for cache in self.exclusive.values() if cache.begin_last_saves()]
+            if saving:
+                with trio.move_on_after(CLEANUP_TIMEOUT, shield=True):
+                    await self.wait_for_saves()
+            self._stop()
             while any(cache.has_unused for cache in self.caches):
                 await self._changes.park()
+            await self.wait_for_saves()
+
+    async def wait_for_saves(self) -> None:
+        """Wait until no exclusive value is left to be saved. A checkpoint only if it waits."""
+        while any(cache.has_work for cache in self.exclusive.values()):
+            await self._changes.park()
+
+    def _stop(self) -> None:
+        for cache in self.caches:
+            cache.stop()
+        for exclusive in self.exclusive.values():
+            exclusive.stop()

@@ -32,7 +32,7 @@ from __future__ import annotations
 
 import contextvars
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 
 import trio
 from trio.lowlevel import enable_ki_protection
@@ -128,6 +128,8 @@ class Shedder:
         """Predicts the wait for a slot. ``ActiveCalls`` reports to it for how long each handler has been suspended."""
         self.limits: dict[int, ConcurrencyLimit] = {}
         """The limits of the unary ``async def`` methods that have had a call with a deadline, by number."""
+        self.services_with_lines: Container[str] = ()
+        """The services whose calls only wait for calls with the same key, so that their methods get no limit."""
         self.has_seen_deadline = False
         """Whether a call with a deadline has arrived. Until then, the handlers are not measured. ``ActiveCalls`` sets
         this, also when a drain with a time limit begins."""
@@ -148,7 +150,7 @@ class Shedder:
         """
         limit = self.limits.get(call.number)
         if limit is None:  # the method's first call with a deadline, so start measuring
-            if self._refuses_late:
+            if self._refuses_late and method.service_name not in self.services_with_lines:
                 self.limits[call.number] = ConcurrencyLimit()
         # `refusal` returns the seconds that the call would take if it must be refused, and otherwise None.
         elif limit.running and (expected := limit.refusal(call.deadline - now, now)) is not None:

@@ -110,8 +110,8 @@ def changes(served: Sequence[Described], offered: Sequence[Described]) -> list[s
         served: the services that the node serves.
         offered: the services of the new process.
     """
-    old = _methods(served) | _periodic(served)
-    new = _methods(offered) | _periodic(offered)
+    old = _methods(served) | _periodic(served) | _exclusive(served)
+    new = _methods(offered) | _periodic(offered) | _exclusive(offered)
     return sorted(name for name in old | new if old.get(name) != new.get(name))
 
 
@@ -140,3 +140,8 @@ def _periodic(services: Iterable[Described]) -> dict[str, object]:
         for position, service in enumerate(services)
         for name, schedule in service.get("periodic", {}).items()
     }
+
+
+def _exclusive(services: Iterable[Described]) -> dict[str, object]:
+    """Return, by full method name, whether each method with ``@loaded(exclusive=True)`` saves its values."""
+    return {name: saves for service in services for name, saves in service.get("exclusive", {}).items()}

@@ -50,9 +50,9 @@ import re
 import signal
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, Protocol
 
 import attrs
 import trio
@@ -184,6 +184,19 @@ class StopLimits(NamedTuple):
     """For the exit of its services; None if the whole stop must fit into ``around_services``."""
 
 
+class KeeperOfProcesses(Protocol):
+    """Decides which worker process has the key of an exclusive value; see ``_assembly/handover.py``."""
+
+    def add_process(self, process: WorkerProcess, names: Iterable[str]) -> None:
+        """Give orders to a process from now on, about the ``@loaded`` methods with these names."""
+
+    def take_message(self, process: WorkerProcess, argument: Any) -> None:
+        """Handle a ``Message.HANDOVER``."""
+
+    def remove_process(self, process: WorkerProcess) -> None:
+        """Release the keys of a process that has ended."""
+
+
 class WorkerProcess:
     """A child process that runs handlers.
 
@@ -229,6 +242,7 @@ class WorkerProcess:
     """The ``SOCKET_VERSION`` that the process has reported."""
     _services: Sequence[Described] = ()
     """The services as the process has described them. They are only kept until it is ready."""
+    _keeper: KeeperOfProcesses | None = None
 
     # Its code
     code: Code | None = None
@@ -368,6 +382,13 @@ class WorkerProcess:
         self.has_entered = True
         self._services = services
 
+    def begin(self, node: Mapping[str, object], keeper: KeeperOfProcesses | None) -> None:
+        """Tell a process that has entered its services that its node runs, and let it open exclusive values."""
+        self.tell(Message.NODE_RUNS, node)
+        self._keeper = keeper
+        if keeper is not None:
+            keeper.add_process(self, [name for service in self._services for name in service.get("exclusive", ())])
+
     def become_ready(self, code: Sequence[Any] | None, stamps: Stamps) -> Sequence[Described]:
         """Let a starting process take calls, given the argument of ``Message.READY``, and return its services."""
         self.code = None if code is None else Code(*code)
@@ -470,7 +491,7 @@ class WorkerProcess:
             try:
                 if self.failure:  # it was killed while it was spawned
                     return
-                self.tell(Message.START, {**settings, "version": SOCKET_VERSION})
+                self.tell(Message.START, {**settings, "version": SOCKET_VERSION, "hands_keys_over": True})
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._socket.keep_sending)
                     nursery.start_soon(self._receive, self._socket)
@@ -544,6 +565,8 @@ class WorkerProcess:
             self.failure = ""  # The process had already ended for another reason when the node tried to kill it.
         has_timed_out = self.failure == _OVERDUE
         self.failure = self.failure or cause_of_exit(code)
+        if self._keeper is not None:
+            self._keeper.remove_process(self)
         self.take_back()  # This ends the calls that have not started. All calls that remain were running.
         self._take_metrics(None)  # wakes the tasks in `fetch_metrics`
         cause = self.failure.partition(":")[0]  # the rest can be a traceback, which is only for the log
@@ -829,6 +852,8 @@ class WorkerProcess:
             self._take_counters(*argument)
         elif message is Message.METRICS:
             self._take_metrics(argument)
+        elif message is Message.HANDOVER and self._keeper is not None:
+            self._keeper.take_message(self, argument)
         elif message is Message.STOP:
             self._note_stop_step(is_leaving=argument)
         else:

@@ -115,6 +115,8 @@ class Message(enum.IntEnum):
     """To the worker process: a service and a style. To the node: the same, and the description or an error's name."""
     VERSION = 21
     """To the node, before anything else: the ``SOCKET_VERSION`` of the worker process."""
+    HANDOVER = 22
+    """In both directions, about the keys of exclusive values (``handover_link.py``); only if ``START`` allows it."""
 
 
 class CallHeader(NamedTuple):

@@ -100,7 +100,7 @@ from .launching import Launcher, spawn
 from .logs import log_levels
 from .pool_keys import PoolKeys
 from .pool_seat import Seat
-from .process import Route, SentCall, State, StopLimits, WorkerProcess, why_not_started
+from .process import KeeperOfProcesses, Route, SentCall, State, StopLimits, WorkerProcess, why_not_started
 from .process_socket import Message
 from .random_states import RandomStates
 from .socket_reader import SocketReader
@@ -143,6 +143,7 @@ class PoolSupervisor:
     """The services of the first process that has entered them; None until then."""
     _node: Mapping[str, object] | None = None
     """The argument of ``Message.NODE_RUNS``; None until the node runs."""
+    keeper: KeeperOfProcesses | None = None
     _calls = 0
     """How many calls have been given to processes."""
     _is_closing = False
@@ -361,7 +362,7 @@ class PoolSupervisor:
         self._node = node = {**node, "moves_keys": len(self._seats) > 1}
         entered = [process for process in self._processes if process.has_entered]
         for process in entered:
-            process.tell(Message.NODE_RUNS, node)
+            process.begin(node, self.keeper)
         await self._until(lambda: not entered or any(process.state is not State.STARTING for process in entered))
         # By default, one ready process is enough for the node to start.
         if self.settings._waits_for_all:  # noqa: SLF001 - a pool and its supervisor are one component
@@ -602,7 +603,7 @@ class PoolSupervisor:
             process.reject(f"has another contract for {', '.join(changed)}; only a restart of the node changes that")
             self._limit(process)
         elif self._node is not None:
-            process.tell(Message.NODE_RUNS, self._node)
+            process.begin(self._node, self.keeper)
 
     # --- replacing
 

@@ -13,7 +13,7 @@ For example::
             return model.predict(text)
 
 This file has the decorator, and the context manager that handlers use. The cache itself belongs to the node that serves
-the object; see ``_handlers/loaded_values.py``.
+the object; see ``_handlers/loaded_values.py``, or ``_handlers/exclusive_values.py`` for ``exclusive=True``.
 
 The rules of this file:
 
@@ -58,6 +58,8 @@ LOADER = "__rpcnet_loaded__"
 """The attribute of a decorated method that holds its :class:`Loader`."""
 _RPC_MARK = "__rpcnet_rpc__"
 """The attribute that ``@rpc`` sets on a method."""
+_EXCLUSIVE_ITEMS = 10_000
+"""The default of ``max_items`` for exclusive values, which are many and small, unlike models."""
 
 
 @attrs.frozen
@@ -77,7 +79,15 @@ class LoadedStatistics:
     items: int = 0
     """Values that count towards ``max_items``: values that are open, being opened or being closed."""
     waiting: int = 0
-    """Uses that wait for a load, or for room."""
+    """Uses that wait for a load or for room, and for an exclusive value also for other blocks or processes."""
+    handovers: int = 0
+    """Exclusive values that were closed because another process asked for their keys."""
+    waits: int = 0
+    """Uses of exclusive values that could not begin immediately."""
+    failed_saves: int = 0
+    """Saves of exclusive values that raised an error."""
+    lost: int = 0
+    """Exclusive values that were given up without their save."""
 
 
 @attrs.frozen(eq=False)
@@ -94,6 +104,20 @@ class Loader:
     """Seconds after which an unused value is closed; may be infinite."""
     interleave: bool
     """Whether a handler that waits for a value always lets other handlers run; see :func:`loaded`."""
+    is_exclusive: bool = False
+    save: Callable[..., Any] | None = None
+    """The function that saves an exclusive value, as its author wrote it."""
+
+    def saver_of(self, service: object) -> Callable[[Any, Any], Any] | None:
+        """Return the function that takes a key and its value, and saves the value; None if there is none."""
+        if self.save is None:
+            return None
+        name = getattr(self.save, "__name__", "")
+        is_method = any(vars(base).get(name) is self.save for base in type(service).__mro__)
+        if not is_method:
+            return functools.partial(self.save, service)
+        method: Callable[[Any, Any], Any] = getattr(service, name)  # A subclass may have overridden it.
+        return method
 
     def manager(self, start: Callable[[], Any]) -> Any:
         """Return a context manager that opens the value and closes it again. It is async if the method is async.
@@ -140,7 +164,7 @@ class LoadedValue(Generic[T_co]):
     raises the error of a failed load. Cancelling only ends the wait, and the load continues.
     """
 
-    def __init__(self, loader: Loader, service: object, key: Hashable, start: Callable[[], Any]) -> None:
+    def __init__(self, loader: Loader, service: object, key: tuple[Hashable, ...], start: Callable[[], Any]) -> None:
         self._loader = loader
         self._service = service
         self._key = key
@@ -168,7 +192,7 @@ class LoadedValue(Generic[T_co]):
         cache = self._cache()
         if cache is None and self._loader.is_async:
             raise RuntimeError(f"{self._name} is async, and no node serves this object: write `async with`")
-        self._block = self._loader.manager(self._start) if cache is None else cache.use(self._key, self._start)
+        self._block = self._uncached_in_thread() if cache is None else cache.use(self._key, self._start)
         value: T_co = self._block.__enter__()
         return value
 
@@ -197,9 +221,19 @@ class LoadedValue(Generic[T_co]):
         if self._loader.is_async:
             async with self._loader.manager(self._start) as value:
                 yield value
+            if (save := self._loader.saver_of(self._service)) is not None:
+                await save(self._key[0], value)
         else:
-            with self._loader.manager(self._start) as value:
+            with self._uncached_in_thread() as value:
                 yield value
+
+    @contextmanager
+    def _uncached_in_thread(self) -> Iterator[Any]:
+        """Open the value of a plain method for this block alone."""
+        with self._loader.manager(self._start) as value:
+            yield value
+        if (save := self._loader.saver_of(self._service)) is not None:
+            save(self._key[0], value)
 
 
 class _Decorator(Protocol):
@@ -214,7 +248,14 @@ class _Decorator(Protocol):
 
 
 def loaded(
-    method: None = None, /, *, max_items: int = 1, idle_timeout: float | None = None, interleave: bool = False
+    method: None = None,
+    /,
+    *,
+    max_items: int | None = None,
+    idle_timeout: float | None = None,
+    interleave: bool = False,
+    exclusive: bool = False,
+    save: Callable[[Any, Any, Any], object] | None = None,
 ) -> _Decorator:
     """Keep the values that a method of a service opens, one for each combination of its arguments.
 
@@ -224,12 +265,16 @@ def loaded(
 
     Args:
         method: must not be given; the decorator is written with parentheses.
-        max_items: the most values in one process. The least recently used one is closed before another is opened. If
-            all values are in use, the call waits.
+        max_items: the most values in one process; by default 1, or 10,000 with ``exclusive``. The least recently used
+            one is closed before another is opened. If all values are in use, the call waits.
         idle_timeout: seconds after which an unused value is closed; None for never.
         interleave: whether a handler that waits for a value always lets other handlers run meanwhile, even in a batched
             method or with ``max_threads=1``. The handler must then not hold a lock or a shared buffer when it enters
             the block.
+        exclusive: whether the value of a key is open in only one process of the cluster, and used by one block at a
+            time. The method must then have one parameter, the key, and return its value.
+        save: a method that takes the key and the value, and stores an exclusive value. It runs when the value is
+            closed, and before any other process loads the key. If it raises, it is called again.
 
     Raises:
         ConfigError: a setting is invalid, or the decorated object is not a method; the message names it.
@@ -242,7 +287,9 @@ def loaded(
             raise ConfigError(f"loaded: {method!r} is not a method written with def")
         name = method.__qualname__
         inner = inspect.unwrap(method)  # A decorator such as @contextmanager hides whether the method is a generator.
-        check_whole(f"{name}: max_items", max_items, 1)
+        default_items = _EXCLUSIVE_ITEMS if exclusive else 1
+        n_items = default_items if max_items is None else max_items
+        check_whole(f"{name}: max_items", n_items, 1)
         if idle_timeout is not None and not is_between(idle_timeout, 0, math.inf):
             raise ConfigError(f"{name}: idle_timeout = {idle_timeout!r}: must be None or a number of seconds from 0")
         if interleave not in (True, False):
@@ -252,9 +299,45 @@ def loaded(
         is_async = inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner)
         is_generator = inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
         timeout = math.inf if idle_timeout is None else idle_timeout
-        return _returning_blocks(Loader(method, is_async, is_generator, max_items, timeout, interleave))
+        loader = Loader(method, is_async, is_generator, n_items, timeout, interleave, exclusive, save)
+        _check_exclusive(loader)
+        return _returning_blocks(loader)
 
     return decorate
+
+
+def _check_exclusive(loader: Loader) -> None:
+    """Raise ``ConfigError`` if the options ``exclusive`` and ``save`` do not suit a method."""
+    name = loader.function.__qualname__
+    if loader.is_exclusive not in (True, False):
+        raise ConfigError(f"{name}: exclusive = {loader.is_exclusive!r}: must be True or False")
+    if not loader.is_exclusive:
+        if loader.save is not None:
+            raise ConfigError(f"{name}: save= needs exclusive=True, or several processes would overwrite each other")
+        return
+    if loader.is_generator:
+        # The save of a stale value must be skipped, which is impossible for code in a `finally`.
+        raise ConfigError(f"{name}: with exclusive=True, return the value instead of yielding it, and pass save=")
+    parameters = list(signature_of(loader.function).parameters.values())[1:]
+    if len(parameters) != 1 or parameters[0].kind is inspect.Parameter.VAR_POSITIONAL:
+        raise ConfigError(f"{name}: with exclusive=True, the method must have one parameter besides self, the key")
+    if loader.save is not None:
+        _check_save(loader.save, name, is_async=loader.is_async)
+
+
+def _check_save(save: Callable[..., Any], name: str, *, is_async: bool) -> None:
+    expected = f"{'async def' if is_async else 'def'} save(self, key, value)"
+    problem = ConfigError(f"{name}: save = {getattr(save, '__qualname__', save)!r}: must be like `{expected}`")
+    if not isinstance(save, types.FunctionType):
+        raise problem
+    inner = inspect.unwrap(save)
+    is_generator = inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
+    if is_generator or inspect.iscoroutinefunction(inner) != is_async:
+        raise problem
+    try:
+        signature_of(save).bind("self", "key", "value")
+    except TypeError:
+        raise problem from None
 
 
 def _returning_blocks(loader: Loader) -> Callable[..., LoadedValue[Any]]:
@@ -296,3 +379,15 @@ def loaders_of(cls: type) -> dict[Loader, str]:
             if isinstance(loader, Loader):
                 loaders[loader] = name
     return loaders
+
+
+def exclusive_methods_of(cls: type, service_name: str) -> dict[Loader, str]:
+    """Return the names by which all nodes know the methods with ``exclusive=True`` of a class, by their loaders."""
+    loaders = loaders_of(cls)
+    overriding = {name: loader for loader, name in loaders.items()}
+    # An overridden method has keys of its own, because its override may call it while it has the same key.
+    return {
+        loader: f"{service_name}.{name if overriding[name] is loader else loader.function.__qualname__}"
+        for loader, name in loaders.items()
+        if loader.is_exclusive
+    }

@@ -17,7 +17,7 @@ import rpcnet
 from .ledger import shared
 from .plans import ITEMS
 from .runtimes import RUNTIMES, Thread, Trio
-from .state import holding, loader
+from .state import exclusive_loader, holding, loader
 from .values import VALUES, Trap
 from .work import SECRET, Work
 
@@ -278,7 +278,9 @@ def service_name(handler_name, value_name):
 
 
 @functools.cache
-def service_class(name, allow=None, key=None, *, holds_values=False, service_concurrency=None, **limits):
+def service_class(
+    name, allow=None, key=None, *, holds_values=False, is_exclusive=False, service_concurrency=None, **limits
+):
     """Return a service. The options apply to all methods but the probe."""
     handler_name, value_name = name.split("_with_")
     handler, kind = HANDLERS[handler_name], VALUES[value_name]
@@ -294,7 +296,7 @@ def service_class(name, allow=None, key=None, *, holds_values=False, service_con
     }
     members["probe"] = rpcnet.rpc(idempotent=True)(probe)
     if holds_values:
-        members["held"] = loader(runtime)
+        members["held"] = exclusive_loader(runtime) if is_exclusive else loader(runtime)
     if handler.has_around:
         members["around"] = rpcnet.around_calls(_AROUND[handler.runtime])
     return rpcnet.service(name=name, asyncio=handler.runtime == "asyncio", concurrency=service_concurrency)(

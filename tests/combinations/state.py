@@ -29,6 +29,25 @@ def loader(runtime):
     return rpcnet.loaded(max_items=100, idle_timeout=0, interleave=True)(in_thread if runtime is Thread else in_task)
 
 
+def exclusive_loader(runtime):
+    """Return such a method with ``exclusive=True``, whose values are closed by their save."""
+
+    def load(self, key):
+        return SimpleNamespace(is_open=True)
+
+    def save(self, key, value):
+        value.is_open = False
+
+    async def load_in_task(self, key):
+        return load(self, key)
+
+    async def save_in_task(self, key, value):
+        save(self, key, value)
+
+    methods = (load, save) if runtime is Thread else (load_in_task, save_in_task)
+    return rpcnet.loaded(exclusive=True, save=methods[1], idle_timeout=0, interleave=True)(methods[0])
+
+
 @contextlib.contextmanager
 def _checked(value):
     try:

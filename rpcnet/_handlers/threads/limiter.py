@@ -194,6 +194,9 @@ class ThreadLimiter:
         self._stall_seconds = config.deadlock_timeout or _DEADLOCK_AFTER
         self._policy = QueuePolicy(config.max_threads)
         """Learns how long each method keeps a thread, and so predicts the waits in the queue."""
+        self.services_with_lines: set[str] = set()
+        """The services with exclusive values. Their calls only wait for calls with the same key, so a limit for the
+        whole method would refuse the calls of other keys. ``Shedder`` reads this too."""
         self._limits = defaultdict[int, ConcurrencyLimit](ConcurrencyLimit)
         """By method number; only for unary methods."""
         self._waiting: OrderedDict[ThreadUse, None] = OrderedDict()
@@ -630,7 +633,7 @@ class ThreadLimiter:
             limit = self._limits[use.number]
             # `expected` is the predicted duration if the call would miss its deadline, and None if it may run.
             expected = limit.refusal(use.deadline - now, now) if self._config.refuse_late_calls else None
-            if expected is not None:
+            if expected is not None and use.method.partition(".")[0] not in self.services_with_lines:
                 use.refusal = too_slow(use.method, limit.running, expected, use.deadline - now)
                 return
             use.ahead = limit.running

@@ -1,0 +1,96 @@
+"""The built-in service through which nodes hand the keys of ``@loaded(exclusive=True)`` over to each other.
+
+It only carries the messages of ``_core/handover``, and only nodes with such a method have it.
+
+The rules of this file:
+
+* Only a member of the cluster may send messages, and only in its own name: its id comes from its connection.
+* A call returns immediately, and an answer is a call in the other direction. So a key that is busy for long occupies
+  nothing that the messages about other keys need.
+* A message that cannot be sent is dropped, because the protocol repeats it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from itertools import islice
+
+import trio
+
+from rpcnet._core.handover.messages import Member, Message
+from rpcnet.call import current_call
+from rpcnet.errors import PermissionDenied, RpcNetError
+from rpcnet.service import rpc, service
+
+log = logging.getLogger("rpcnet.node")
+
+
+@service(name="rpcnet.Handover")
+class Handover:
+    """Receives the messages of other nodes.
+
+    Args:
+        boot_id: returns the boot id of this node.
+        receive: takes the name of an exclusive method, the sender and the messages.
+    """
+
+    def __init__(self, boot_id: Callable[[], int], receive: Callable[[str, Member, list[Message]], None]) -> None:
+        self._boot_id = boot_id
+        self._receive = receive
+
+    @rpc
+    async def deliver(self, method: str, sender_boot_id: int, receiver_boot_id: int, messages: list[Message]) -> None:
+        """Take messages about the keys of an exclusive method.
+
+        Raises:
+            PermissionDenied: the caller is not a member of the cluster.
+        """
+        peer = current_call().peer
+        if not peer.is_member:
+            raise PermissionDenied("only a member of the cluster may hand keys over")
+        if receiver_boot_id == self._boot_id():  # Otherwise they are for an earlier process at this address.
+            self._receive(method, Member(peer.id, sender_boot_id), messages)
+
+
+class Outboxes:
+    """Sends the messages of one exclusive method, with at most one call to each peer at a time.
+
+    Args:
+        nursery: runs the calls.
+        method: the name of the method.
+        me: this node.
+        stub: returns a stub for the node with an id.
+        batch_size: the most messages in one call.
+    """
+
+    def __init__(
+        self, nursery: trio.Nursery, method: str, me: Member, stub: Callable[[str], Handover], batch_size: int
+    ) -> None:
+        self._nursery = nursery
+        self._method = method
+        self._me = me
+        self._stub = stub
+        self._batch_size = batch_size
+        self._outboxes: dict[Member, dict[Message, None]] = {}
+        """The unsent messages for each peer that has a call under way. A repeated message is only kept once."""
+
+    def send(self, peer: Member, message: Message) -> None:
+        """Send a message soon."""
+        if peer not in self._outboxes:
+            self._outboxes[peer] = {}
+            self._nursery.start_soon(self._empty, peer, name="rpcnet handover messages")
+        self._outboxes[peer][message] = None
+
+    async def _empty(self, peer: Member) -> None:
+        outbox = self._outboxes[peer]
+        try:
+            while outbox:
+                batch = list(islice(outbox, self._batch_size))
+                for message in batch:
+                    del outbox[message]
+                await self._stub(peer.id).deliver(self._method, self._me.boot_id, peer.boot_id, batch)
+        except RpcNetError as error:
+            log.debug("%s: messages for %s are dropped, and will be repeated: %s", self._method, peer.id, error)
+        finally:
+            del self._outboxes[peer]
