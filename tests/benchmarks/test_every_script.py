@@ -178,6 +178,12 @@ RUNS = {
         programs=[*SSH, "rsync"],
         namespaces=True,
     ),
+    "exclusive_values": Run(
+        "exclusive_values.py --calls=20 --rounds=1 --keys=20",
+        "a call of a def: <n> us shared, <n> us exclusive",
+        "requests among 3 nodes: <+> for the first 100 keys, <n> for 20 further keys",
+        "memory of 20 open keys: <+> bytes each",
+    ),
     "moved_keys": Run(
         "moved_keys.py --streams=100",
         "| a node without the service joins | 0 | <n> ms | <n> ms |",

@@ -1,0 +1,155 @@
+"""Exclusive values in real worker processes, with the carts of the example in SQLite."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import signal
+import sqlite3
+import sys
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+
+import attrs
+import pytest
+import trio
+from _pools import command, config, connected, needs_workers, pids, states, until
+
+import rpcnet
+from examples.carts import Carts
+from rpcnet._processes.described import changes
+
+pytestmark = needs_workers
+ROOT = Path(__file__).resolve().parents[2]
+USERS = [f"user {number}" for number in range(6)]
+
+
+@pytest.fixture
+def path(signs, monkeypatch):
+    monkeypatch.syspath_prepend(ROOT)
+    Carts(str(signs / "carts.db"))
+    return str(signs / "carts.db")
+
+
+def stored(path):
+    with closing(sqlite3.connect(path)) as database:
+        return sorted(item for (items,) in database.execute("SELECT items FROM carts") for item in json.loads(items))
+
+
+def pool(path, workers=2, **options):
+    return rpcnet.ProcessPool("examples.carts:Carts", workers=workers, arguments={"path": path}, **options)
+
+
+def patient():
+    """Return settings under which no node is declared failed on a loaded machine."""
+    return attrs.evolve(config(), detector=rpcnet.DetectorConfig(pause_tolerance=60))
+
+
+@asynccontextmanager
+async def shopping(stub):
+    """Add items during a block, and yield the list of the acknowledged ones. A failed call fails the test."""
+    added, numbers = [], itertools.count()
+    is_over = False
+
+    async def shop(user):
+        while not is_over:
+            item = str(next(numbers))
+            await stub.add(user, item)
+            added.append(item)
+            await trio.sleep(0.02)
+
+    async with trio.open_nursery() as nursery:
+        for user in USERS:
+            nursery.start_soon(shop, user)
+        await until(lambda: len(added) > 2 * len(USERS))
+        yield added
+        count = len(added)
+        await until(lambda: len(added) > count + 2 * len(USERS))
+        is_over = True
+
+
+@pytest.mark.slow
+async def test_a_reload_of_a_server_loses_nothing(path):
+    carts = pool(path)
+    async with (
+        rpcnet.Server(bind="127.0.0.1:0", services=[carts], config=config().rpc, drain_timeout=60) as server,
+        rpcnet.connect(server.address, config=config().rpc) as connection,
+    ):
+        await until(lambda: states(server) == ["ready"] * 2)
+        async with shopping(connection.stub(Carts)) as added:
+            old = set(pids(server))
+            carts.reload()
+            await until(lambda: not old & set(pids(server)))
+        counted = server.statistics().loaded["Carts.cart"]
+        assert (counted.loads > len(USERS), counted.lost) == (True, 0)
+    assert stored(path) == sorted(added)
+
+
+@pytest.mark.slow
+async def test_replaced_workers_and_a_rolling_restart_lose_nothing(path):
+    async def serve(name, stop, task_status):
+        services = [pool(path, 1, max_calls=40)]
+        async with rpcnet.Node(name, services=services, seeds=[front.address], config=patient()) as node:
+            task_status.started(node)
+            await stop.wait()
+
+    async def start(name):
+        stop = trio.Event()
+        node = await nursery.start(serve, name, stop)
+        await until(lambda: front.registry.get(name) is not None and front.registry.get(name).services)
+        return node, stop
+
+    async with rpcnet.Node("front", config=patient()) as front, trio.open_nursery() as nursery:
+        first, stop_first = await start("first")
+        async with shopping(front.stub(Carts)) as added:
+            [old] = pids(first)
+            await until(lambda: old not in pids(first))
+            _, stop_second = await start("second")
+            stop_first.set()
+            await until(lambda: front.registry.get("first").state is rpcnet.NodeState.LEFT)
+        stop_second.set()
+    assert stored(path) == sorted(added)
+
+
+@pytest.mark.slow
+async def test_the_keys_of_a_killed_worker_are_counted_as_lost_and_work_again(path, caplog):
+    async with rpcnet.Node("front", services=[pool(path, 1)], config=patient()) as node:
+        await node.stub(Carts).add("ann", "lost")
+        [old] = pids(node)
+        os.kill(old, signal.SIGKILL)
+        await until(lambda: old not in pids(node) and states(node) == ["ready"])
+        assert await node.stub(Carts).add("ann", "kept") == ["kept"]
+        assert node.statistics().loaded["Carts.cart"].lost == 1
+    assert stored(path) == ["kept"]
+    assert "Carts.cart loses the unsaved changes of 1 values: worker process 0" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("workers", "is_broken"), [([], True), (["--workers=1"], True), (["--workers=1"], False)])
+async def test_the_exit_code_says_whether_all_values_were_saved(path, workers, is_broken):
+    drain_timeout = f"--drain-timeout={1 if is_broken else 60}"
+    arguments = ["-m", "rpcnet", "run", "examples.carts:Carts", f"path={path}", drain_timeout, *workers]
+    async with command(*arguments, directory=ROOT) as (process, output):
+        async with connected(process, output) as connection:
+            await connection.stub(Carts).add("ann", "tea")
+        if is_broken:
+            with closing(sqlite3.connect(path)) as database:
+                database.execute("DROP TABLE carts")
+        process.terminate()
+        assert await process.wait() == int(is_broken)
+        assert ("Carts.cart loses the unsaved changes of 1 values" in output()) == is_broken
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the clock of leases is the subject")
+def test_leases_use_the_clock_that_goes_on_while_the_host_is_suspended(monkeypatch):
+    from rpcnet._processes import handover_link  # noqa: PLC0415 - only for this test
+
+    monkeypatch.setattr(handover_link.time, "clock_gettime", lambda clock: clock)
+    assert handover_link.lease_clock() == handover_link.time.CLOCK_BOOTTIME
+
+
+def test_a_reload_cannot_add_or_remove_an_exclusive_method():
+    without = {"name": "Carts", "methods": {}}
+    exclusive = {**without, "exclusive": {"Carts.cart": True}}
+    assert changes([without], [exclusive]) == changes([exclusive], [without]) == ["Carts.cart"]
