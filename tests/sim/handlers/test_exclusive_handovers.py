@@ -15,6 +15,7 @@ from rpcnet._builtin.handover import Handover
 from rpcnet._core.handover.messages import Greeting
 from rpcnet.testing import run
 
+pytestmark = pytest.mark.medium
 KEYS = [f"key {number}" for number in range(12)]
 
 
@@ -210,7 +211,6 @@ def test_joins_stops_rolling_restarts_and_short_pauses_lose_nothing_and_fail_no_
     simulate(scenario, seconds=0.5 if seed & 1 else 0.005, seed=seed)
 
 
-@pytest.mark.medium
 def test_a_database_that_is_down_for_five_seconds_loses_nothing(caplog):
     async def scenario(world):
         async with world.writing(), trio.open_nursery() as nursery:
@@ -271,7 +271,6 @@ def test_the_last_node_of_a_fixed_quorum_saves_although_the_others_have_left():
 # --- failures
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(1, 30))])
 def test_a_pause_of_twenty_seconds_overwrites_nothing_and_keeps_the_values_that_nobody_has_opened(seed, caplog):
     async def scenario(world):
