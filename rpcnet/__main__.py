@@ -10,7 +10,7 @@ import gc
 import sys
 from importlib.util import find_spec
 
-EXTRA = ("typer", "rich")
+EXTRA = ("click", "rich")
 """Packages that commands need. They are checked first, since most commands would only fail halfway through."""
 SERVING = ("run", "agent", "gateway", "relay")
 """The commands that serve until a signal arrives."""

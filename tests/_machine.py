@@ -19,7 +19,7 @@ TERMINAL = {
     *("COLUMNS", "LINES", "TERMINAL_WIDTH", "TTY_COMPATIBLE", "TTY_INTERACTIVE"),
     *("FORCE_COLOR", "NO_COLOR", "PY_COLORS", "PYTHON_COLORS", "GITHUB_ACTIONS"),
 }
-"""Typer, Rich and Python choose colours and line lengths by these."""
+"""click, Rich and Python choose colours and line lengths by these."""
 SYSTEMD = {"NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"}
 
 

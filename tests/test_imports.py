@@ -376,15 +376,15 @@ except SystemExit as end:
 @pytest.mark.parametrize("words", [["--help"], []])
 def test_command_help_and_completion_import_no_command(words: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     if not words:
-        for name, value in {"_RPCNET_COMPLETE": "complete_bash", "COMP_WORDS": "rpcnet ", "COMP_CWORD": "1"}.items():
+        for name, value in {"_RPCNET_COMPLETE": "bash_complete", "COMP_WORDS": "rpcnet ", "COMP_CWORD": "1"}.items():
             monkeypatch.setenv(name, value)
     found = imported_by(COMMAND.format(words=words))
-    assert "members" in found  # which was printed before
+    assert found & {"members", "plain,members"}  # which was printed before
     assert {"trio", "attrs", "cryptography", "rich", "rpcnet.cli.ping", "rpcnet.cli.run"} & found == set()
 
 
 @pytest.mark.slow
-def test_a_health_check_imports_neither_trio_nor_quic_nor_typer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_health_check_imports_neither_trio_nor_quic_nor_click(monkeypatch: pytest.MonkeyPatch) -> None:
     secret = "kh2OhM8AnJ0b7vIfVxyDzqEEJ3n5pJ5C"
     monkeypatch.setenv("RPCNET_SECRET", secret)
     keys = [key.secret for key in Security.shared_secret(secret).gossip_keys]
@@ -397,4 +397,4 @@ def test_a_health_check_imports_neither_trio_nor_quic_nor_typer(monkeypatch: pyt
         assert answer is not None
         node.sendto(answer, asker)
         found = asking.result()
-    assert {"trio", "asyncio", "aioquic", "cryptography.x509", "typer", "rich"} & found == set()
+    assert {"trio", "asyncio", "aioquic", "cryptography.x509", "click", "rich"} & found == set()

@@ -34,8 +34,8 @@ from functools import partial
 from typing import Annotated, NoReturn
 
 import attrs
+import click
 import trio
-import typer
 
 import rpcnet
 from rpcnet._json.descriptions import Unreadable
@@ -57,6 +57,7 @@ from ._options import (
     split_seeds,
 )
 from ._outcomes import BROKEN_PIPE_CODE, NO_NODE_HINT, Declared, keep_log_quiet, one_line, report_error
+from ._parameters import option
 from ._running import ending_signals, in_background
 from ._unused import is_on_command_line, source_of, warn_of_unused_secret, warn_unused
 from ._versions import Member, Members, StubMaker
@@ -73,10 +74,10 @@ AskedOfMembers = Callable[[Members], Awaitable[None]]
 class Question:
     """The values of the options that all asking commands share, and the methods that run such a command."""
 
-    context: typer.Context
+    context: click.Context
     node: Annotated[
         str | None,
-        typer.Option(
+        option(
             "--node",
             envvar="RPCNET_NODE",
             metavar="NODE",
@@ -86,18 +87,19 @@ class Question:
     ] = None
     seeds: Annotated[
         list[str] | None,
-        typer.Option(
+        option(
             "--seed",
             envvar=SEED_VARIABLES,
             metavar="HOST:PORT",
             help="A node or a relay through which others are found by name; repeatable, or separated by commas.",
+            multiple=True,
         ),
     ] = None
     timeout: Annotated[
         float | None,
-        typer.Option("--timeout", metavar="SECONDS", help="The timeout, in seconds.", show_default="none"),
+        option("--timeout", metavar="SECONDS", help="The timeout, in seconds.", show_default="none", type=float),
     ] = None
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, including errors.")] = False
+    as_json: Annotated[bool, option("--json", help="Print JSON, including errors.", is_flag=True)] = False
     cluster: ClusterOption = None
     ca: AuthorityOption = None
     cert: CertificateOption = None
@@ -144,7 +146,7 @@ class Question:
             needs_reader: whether to end when the reader of standard output has gone, as after ``| head``.
 
         Raises:
-            typer.Exit: always; with the codes of ``_outcomes.py``, or 128 + n for a signal.
+            click.exceptions.Exit: always; with the codes of ``_outcomes.py``, or 128 + n for a signal.
         """
 
         async def reach() -> None:
@@ -192,7 +194,7 @@ class Question:
             code = 128 + signal.SIGINT
         except (rpcnet.RpcNetError, Declared, InvalidInput, Unreadable, OSError) as error:
             code = report_error(error, as_json=self.as_json)
-        raise typer.Exit(code)
+        raise click.exceptions.Exit(code)
 
     async def _until_signal(
         self,

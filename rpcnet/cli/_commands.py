@@ -9,12 +9,13 @@ from __future__ import annotations
 import importlib
 import sys
 from collections.abc import Iterator, MutableMapping, Sequence
-from typing import Any
+from typing import Any, NoReturn
 
-import typer
-from typer.core import TyperCommand, TyperGroup
+import click
 
 from rpcnet._util.collector import importing
+
+from ._parameters import command
 
 GROUPS = {
     "Serve and call": {
@@ -55,13 +56,13 @@ GROUPS = {
 }
 """The summary of each command, grouped under the headings of the help, and in its order.
 
-The command ``NAME`` is the attribute ``NAME`` of the module ``NAME.py``: a function, or a ``Typer`` with subcommands.
+The command ``NAME`` is the attribute ``NAME`` of the module ``NAME.py``: a function, or a ``click.Group``.
 """
 SUMMARIES = {name: summary for group in GROUPS.values() for name, summary in group.items()}
 
 
 class Commands(MutableMapping[str, Any]):
-    """The commands of ``rpcnet`` by name, as a mapping for typer that imports each command on first use."""
+    """The commands of ``rpcnet`` by name, as a mapping for click that imports each command on first use."""
 
     def __init__(self) -> None:
         self._commands: dict[str, Any] = dict.fromkeys(SUMMARIES)
@@ -86,20 +87,14 @@ class Commands(MutableMapping[str, Any]):
 
 
 def _import(name: str) -> Any:
-    """Import the module of a command, and return the command as an object of Click, on which typer is built."""
+    """Import the module of a command, and return the command."""
     with importing():  # This pauses most garbage collection, which would slow the import down.
         module = importlib.import_module(f".{name}", __package__)
     definition = getattr(module, name)
-    # typer does the conversion for a whole application, so build an application with only this command.
-    wrapper = typer.Typer(rich_markup_mode=None)  # With markup, the help would drop words in square brackets.
-    if isinstance(definition, typer.Typer):
-        wrapper.add_typer(definition, name=name)
-    else:
-        wrapper.command(name)(definition)
-    return typer.main.get_group(wrapper).commands[name]
+    return definition if isinstance(definition, click.Group) else command(definition, name)
 
 
-class AllCommands(TyperGroup):
+class AllCommands(click.Group):
     """The group of all commands. Errors that a command does not report itself become one line on standard error."""
 
     def __init__(self, **settings: Any) -> None:
@@ -115,31 +110,20 @@ class AllCommands(TyperGroup):
 
     def shell_complete(self, ctx: Any, incomplete: str) -> Any:
         """Complete the name of a command, without importing the commands."""
-        # Completion only needs names and summaries, so empty commands replace the real ones.
-        self.commands = {name: TyperCommand(name, help=summary) for name, summary in SUMMARIES.items()}
-        return super().shell_complete(ctx, incomplete)
+        summaries = {name: click.Command(name, help=summary) for name, summary in SUMMARIES.items()}
+        return click.Group(commands=summaries, params=self.params).shell_complete(ctx, incomplete)
 
-    def main(
-        self,
-        args: Sequence[str] | None = None,
-        prog_name: str | None = None,
-        complete_var: str | None = None,
-        standalone_mode: bool = True,  # noqa: FBT001, FBT002 - the inherited signature
-        windows_expand_args: bool = True,  # noqa: FBT001, FBT002 - the inherited signature
-        **extra: Any,
-    ) -> Any:
+    def main(self, args: Sequence[str] | None = None, *more: Any, **settings: Any) -> NoReturn:
         """Run a command and end the process."""
         words = _normalize_arguments(sys.argv[1:] if args is None else args)
-        if not standalone_mode:
-            return super().main(words, prog_name, complete_var, False, windows_expand_args, **extra)  # noqa: FBT003
-        # Turn off Click's standalone mode, in which it would print errors and exit by itself.
+        settings["standalone_mode"] = False  # Otherwise click would print errors and exit by itself.
         try:
-            code = super().main(words, prog_name, complete_var, False, windows_expand_args, **extra)  # noqa: FBT003
-        except typer.Abort:
+            code: object = super().main(words, *more, **settings)
+        except click.Abort:
             code = 130  # 128 + SIGINT
         except Exception as error:  # noqa: BLE001 - this is the last place that can report it
             code = _report(error)
-        sys.exit(code if isinstance(code, int) else 0)  # Click returns an exit code, or else the command's result.
+        sys.exit(code if isinstance(code, int) else 0)  # click returns an exit code, or else the command's result.
 
 
 def _normalize_arguments(words: Sequence[str]) -> list[str]:
@@ -161,18 +145,15 @@ def _report(error: Exception) -> int:
 
     show_traceback(error)
     if isinstance(error, (ConfigError, SecurityError)):
-        typer.echo(f"rpcnet: {error}", err=True)
+        click.echo(f"rpcnet: {error}", err=True)
         return exit_code(error)
-    # typer's own errors about arguments are recognized by this method, whatever their class is.
-    format_message = getattr(error, "format_message", None)
-    if format_message is None:
-        typer.echo(f"rpcnet: {type(error).__name__}: {error}; this is a bug, --debug shows where", err=True)
+    if not isinstance(error, click.UsageError):
+        click.echo(f"rpcnet: {type(error).__name__}: {error}; this is a bug, --debug shows where", err=True)
         return 1
-    if type(error).__name__ == "NoArgsIsHelpError":
-        typer.echo(format_message(), err=True)  # The message of this error is the whole help.
+    if isinstance(error, click.exceptions.NoArgsIsHelpError):
+        click.echo(error.format_message(), err=True)  # The message of this error is the whole help.
     else:
-        context = getattr(error, "ctx", None)
-        path = "rpcnet" if context is None else context.command_path
-        message = " ".join(format_message().split()).rstrip(".")
-        typer.echo(f"rpcnet: {message}; see '{path} --help'", err=True)
+        path = "rpcnet" if error.ctx is None else error.ctx.command_path
+        message = " ".join(error.format_message().split()).rstrip(".")
+        click.echo(f"rpcnet: {message}; see '{path} --help'", err=True)
     return 2  # The usual exit code for wrong arguments.

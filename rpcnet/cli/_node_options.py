@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import attrs
-import typer
+import click
 
 import rpcnet
 
@@ -33,6 +33,7 @@ from ._options import (
     sharing,
     split_seeds,
 )
+from ._parameters import option, path_type
 from ._serving import LogLevel
 from ._settings import configured, read_file
 
@@ -51,18 +52,19 @@ class NodeOptions:
 
     file: Annotated[
         Path | None,
-        typer.Option(
+        option(
             "--config",
             envvar="RPCNET_CONFIG",
             metavar="FILE",
             is_eager=True,
             callback=read_file,
             help="Settings as TOML; options and the environment take precedence.",
+            type=path_type(),
         ),
     ] = None
     name: Annotated[
         str | None,
-        typer.Option(
+        option(
             "--name",
             envvar="RPCNET_NAME",
             show_default="host name and 6 random letters",
@@ -71,7 +73,7 @@ class NodeOptions:
     ] = None
     bind: Annotated[
         str | None,
-        typer.Option(
+        option(
             "--bind",
             envvar="RPCNET_BIND",
             metavar="HOST:PORT",
@@ -81,7 +83,7 @@ class NodeOptions:
     ] = None
     advertise: Annotated[
         str | None,
-        typer.Option(
+        option(
             "--advertise",
             envvar="RPCNET_ADVERTISE",
             metavar="HOST:PORT",
@@ -90,49 +92,53 @@ class NodeOptions:
     ] = None
     exit_on_new_address: Annotated[
         bool,
-        typer.Option(
+        option(
             "--exit-on-new-address/--no-exit-on-new-address",
             envvar="RPCNET_EXIT_ON_NEW_ADDRESS",
             show_default=False,
             help="Drain and exit with 1 if the address that the node has chosen is useless, and a restart would help.",
+            is_flag=True,
         ),
     ] = False
     seeds: Annotated[
         list[str] | None,
-        typer.Option(
+        option(
             "--seed",
             envvar=SEED_VARIABLES,
             metavar="HOST:PORT",
             help="A node to join through; repeatable, or separated by commas. Without one, a new cluster begins.",
+            multiple=True,
         ),
     ] = None
     tags: Annotated[
         list[str] | None,
-        typer.Option(
+        option(
             "--tag",
             envvar=TAG_VARIABLES,
             metavar="KEY=VALUE",
             callback=read_tags,
             help="A tag by which others select nodes; repeatable, or separated by commas.",
+            multiple=True,
         ),
     ] = None
     profile: Annotated[
         Profile,
-        typer.Option(
+        option(
             "--profile",
             envvar="RPCNET_PROFILE",
-            case_sensitive=False,
             help="Settings for one machine, one data centre, or a wide-area network.",
+            type=click.Choice(Profile, case_sensitive=False),
         ),
     ] = Profile.LAN
     drain_timeout: Annotated[
         float | None,
-        typer.Option(
+        option(
             "--drain-timeout",
             envvar="RPCNET_DRAIN_TIMEOUT",
             metavar="SECONDS",
             show_default="10",
             help="How long a graceful shutdown waits for running calls.",
+            type=float,
         ),
     ] = None
     cluster: ClusterOption = None
@@ -141,16 +147,17 @@ class NodeOptions:
     key: KeyOption = None
     gossip_keys: Annotated[
         Path | None,
-        typer.Option(
+        option(
             "--gossip-keys",
             envvar="RPCNET_GOSSIP_KEYS",
             metavar="FILE",
             help="The keys that encrypt gossip, one per line.",
+            type=path_type(),
         ),
     ] = None
     metrics: Annotated[
         str | None,
-        typer.Option(
+        option(
             "--metrics",
             envvar="RPCNET_METRICS",
             metavar="HOST:PORT",
@@ -159,15 +166,15 @@ class NodeOptions:
     ] = None
     log_level: Annotated[
         LogLevel | None,
-        typer.Option(
+        option(
             "--log-level",
             envvar="RPCNET_LOG_LEVEL",
-            case_sensitive=False,
             show_default="warning",
             help="The log level, for rpcnet and the application.",
+            type=click.Choice(LogLevel, case_sensitive=False),
         ),
     ] = None
-    as_json: Annotated[bool, typer.Option("--json", help="Print a JSON object per line.")] = False
+    as_json: Annotated[bool, option("--json", help="Print a JSON object per line.", is_flag=True)] = False
 
     @property
     def output(self) -> Output:

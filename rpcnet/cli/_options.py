@@ -21,11 +21,13 @@ from pathlib import Path
 from typing import Annotated, Any, Concatenate, ParamSpec, TypeVar
 
 import attrs
-import typer
+import click
 
 import rpcnet
 from rpcnet._net.variables import ALIASES, SECRET_VARIABLE, VARIABLES, ignored_variables, read_variable
 from rpcnet._util.text import split_words
+
+from ._parameters import option, path_type
 
 LOCAL = "127.0.0.1:7946"
 """The default address of the first node on a machine, where commands look for one."""
@@ -33,7 +35,7 @@ LOCAL = "127.0.0.1:7946"
 
 ClusterOption = Annotated[
     str | None,
-    typer.Option(
+    option(
         "--cluster",
         envvar="RPCNET_CLUSTER",
         metavar="NAME",
@@ -43,18 +45,28 @@ ClusterOption = Annotated[
 ]
 AuthorityOption = Annotated[
     Path | None,
-    typer.Option(
+    option(
         "--ca",
         envvar="RPCNET_CA",
         metavar="FILE",
         help="Certificates of the trusted authorities; with --cert and --key instead of a secret.",
+        type=path_type(),
     ),
 ]
 CertificateOption = Annotated[
     Path | None,
-    typer.Option("--cert", envvar="RPCNET_CERT", metavar="FILE", help="The certificate of this node or program."),
+    option(
+        "--cert",
+        envvar="RPCNET_CERT",
+        metavar="FILE",
+        help="The certificate of this node or program.",
+        type=path_type(),
+    ),
 ]
-KeyOption = Annotated[Path | None, typer.Option("--key", envvar="RPCNET_KEY", metavar="FILE", help="Its private key.")]
+KeyOption = Annotated[
+    Path | None,
+    option("--key", envvar="RPCNET_KEY", metavar="FILE", help="Its private key.", type=path_type()),
+]
 
 
 SEED_VARIABLES = ["RPCNET_SEEDS", "RPCNET_SEED"]
@@ -87,7 +99,7 @@ def tidy_environment() -> None:
         if value is not None:
             os.environ[name] = value
     for problem in ignored_variables():
-        typer.echo(f"rpcnet: {problem}", err=True)
+        click.echo(f"rpcnet: {problem}", err=True)
 
 
 def is_taken(address: str) -> bool:
@@ -135,23 +147,23 @@ def split_tags(text: str, *, at_spaces: bool = False) -> list[str]:
     return tags
 
 
-def read_tags(context: typer.Context, texts: list[str] | None) -> list[str] | None:
-    """Return the tags as a list of single ``KEY=VALUE`` items, whatever their source; the callback of ``--tag``.
+def read_tags(context: click.Context, _: click.Parameter, texts: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the tags as single ``KEY=VALUE`` items, whatever their source; the callback of ``--tag``.
 
     Raises:
         ConfigError: the environment variable contains something other than tags.
     """
-    # `source` says where typer has found the value: on the command line, in the environment, or in the settings file.
+    # `source` says where click has found the value: on the command line, in the environment, or in the settings file.
     source = context.get_parameter_source("tags")
-    if texts is None or source is None or source.name == "DEFAULT_MAP":
+    if not texts or source is None or source.name == "DEFAULT_MAP":
         return texts  # "DEFAULT_MAP" means the settings file, whose tags are already separate.
     if source.name != "ENVIRONMENT":
-        return [tag for text in texts for tag in split_tags(text)]
-    # typer has split the variable at every space, even between quotes, so read the variable again.
+        return tuple(tag for text in texts for tag in split_tags(text))
+    # click has split the variable at every space, even between quotes, so read the variable again.
     variable = next(name for name in TAG_VARIABLES if os.environ.get(name))
     tags = split_tags(os.environ[variable], at_spaces=True)
     pairs(variable, tags)  # Check the tags now, so that an error names the variable.
-    return tags
+    return tuple(tags)
 
 
 def pairs(option: str, texts: Iterable[str] | None) -> dict[str, str]:
@@ -229,7 +241,7 @@ P = ParamSpec("P")
 def sharing(options: type[S]) -> Callable[[Callable[Concatenate[S, P], None]], Callable[..., None]]:
     """Return a decorator that adds the fields of an attrs class to a command, as options.
 
-    typer derives the options of a command from the signature of its function. So the decorator returns a function with
+    click derives the options of a command from the signature of its function. So the decorator returns a function with
     a made-up signature: the command's own parameters, followed by one parameter for each field, with the annotation of
     that field. This function collects the fields in an instance of the class, and passes it as the command's first
     argument.
@@ -249,7 +261,7 @@ def sharing(options: type[S]) -> Callable[[Callable[Concatenate[S, P], None]], C
         # The command's first parameter gets the instance of the class, so it is not an option.
         _, *own_parameters = inspect.signature(command, eval_str=True).parameters.values()
 
-        def run(**given: Any) -> None:  # typer calls this, with the value of every option by name.
+        def run(**given: Any) -> None:  # click calls this, with the value of every option by name.
             built = options(**{parameter.name: given.pop(parameter.name) for parameter in shared})
             command(built, **given)  # type: ignore[call-arg]
 

@@ -6,7 +6,7 @@ The rules of this file:
   tell the statuses apart. Other errors have the code 2 if an argument or a setting is invalid, and 1 otherwise.
 * An error that the method declares with ``raises=`` is reported with its name and its fields.
 * Tracebacks and the log are only shown with ``rpcnet --debug``.
-* This file must import neither typer nor Trio, because ``_quick_ping.py`` uses it and has to start quickly.
+* This file must import neither click nor Trio, because ``_quick_ping.py`` uses it and has to start quickly.
 """
 
 from __future__ import annotations

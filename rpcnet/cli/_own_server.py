@@ -22,7 +22,7 @@ from operator import attrgetter
 from pathlib import Path
 
 import attrs
-import typer
+import click
 
 import rpcnet
 from rpcnet._assembly.node import NodeAssembly
@@ -42,7 +42,7 @@ _OF_THE_COMMAND = ("file", "exit_on_new_address", "metrics", "log_level", "as_js
 
 
 def check_own_server(
-    context: typer.Context, options: NodeOptions, requests: RequestOptions, application: str, server: Server
+    context: click.Context, options: NodeOptions, requests: RequestOptions, application: str, server: Server
 ) -> None:
     """Report each setting of the command that the application's own server does not use.
 

@@ -1,6 +1,6 @@
 """A fast path for ``rpcnet ping``, with one datagram each way, for container probes that run it every few seconds.
 
-Importing typer, Trio and QUIC takes most of a second of CPU time, so this file uses none of them. It sends a health
+Importing click, Trio and QUIC takes most of a second of CPU time, so this file uses none of them. It sends a health
 question over a plain UDP socket, protected by the *gossip key*, with which the cluster encrypts its membership
 datagrams. The answer is a set of flags, such as live and ready.
 

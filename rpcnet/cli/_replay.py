@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, NoReturn
 
-import typer
+import click
 from rich.console import Console
 from rich.text import Text
 
@@ -22,6 +22,7 @@ from rpcnet._simulator.traces.timeline_drawing import draw_timeline
 from rpcnet._simulator.traces.trace import MAX_AT, TraceEntry, TraceHeader, read_trace
 
 from ._outcomes import one_line
+from ._parameters import Number, argument, option, path_type
 
 _STYLES = {"event": "", "fault": "bold", "message": "dim", "gap": "reverse", "call": "cyan", "log": "italic"}
 """The style of a line on a terminal, by the kind of its entry."""
@@ -37,28 +38,38 @@ _WORDS = {
 
 
 def replay(
-    file: Annotated[Path, typer.Argument(help="A file that a trace was saved to.", dir_okay=False)],
+    file: Annotated[Path, argument(help="A file that a trace was saved to.", type=path_type(dir_okay=False))],
     *,
     nodes: Annotated[
         list[str] | None,
-        typer.Option("--node", help="Only this node, with messages from and to it; repeatable.", show_default=False),
+        option(
+            "--node",
+            help="Only this node, with messages from and to it; repeatable.",
+            show_default=False,
+            multiple=True,
+        ),
     ] = None,
-    start: Annotated[float, typer.Option("--from", min=0.0, max=MAX_AT, help="From this virtual second on.")] = 0.0,
+    start: Annotated[
+        float, option("--from", help="From this virtual second on.", type=Number(min=0.0, max=MAX_AT))
+    ] = 0.0,
     end: Annotated[
-        float | None, typer.Option("--to", min=0.0, help="Up to this virtual second.", show_default="the end")
+        float | None,
+        option("--to", help="Up to this virtual second.", show_default="the end", type=Number(min=0.0)),
     ] = None,
     kinds: Annotated[
         list[str] | None,
-        typer.Option(
+        option(
             "--kind",
             help="Only entries of this kind (event, fault, call, log, message), or that begin with this word "
             "(as NodeFailed, crashes, lost), or messages of this sort (membership, handshake, connection); repeatable.",
             show_default=False,
+            multiple=True,
         ),
     ] = None,
-    messages: Annotated[bool, typer.Option("--messages", help="Show datagrams too.")] = False,
+    messages: Annotated[bool, option("--messages", help="Show datagrams too.", is_flag=True)] = False,
     svg: Annotated[
-        Path | None, typer.Option("--svg", help="Draw a timeline to this file instead.", dir_okay=False)
+        Path | None,
+        option("--svg", help="Draw a timeline to this file instead.", type=path_type(dir_okay=False)),
     ] = None,
 ) -> None:
     """Show the events of a simulated cluster, from a file written by ``trace.save()`` or by a failing test."""
@@ -83,8 +94,8 @@ def replay(
 
 def _refuse(message: str) -> NoReturn:
     """Print an error, and end the command with code 2."""
-    typer.echo(message, err=True)
-    raise typer.Exit(2)
+    click.echo(message, err=True)
+    raise click.exceptions.Exit(2)
 
 
 def _about(header: TraceHeader) -> str:
@@ -103,14 +114,14 @@ def _show(header: TraceHeader, entries: Iterable[TraceEntry], selection: Selecti
             shown += 1
             _say(console, _line(entry))
     if not shown:
-        typer.echo("no entry matches", err=True)
+        click.echo("no entry matches", err=True)
 
 
 def _say(console: Console, line: Text) -> None:
     if console.is_terminal:
         console.print(line)
     else:
-        typer.echo(line.plain)
+        click.echo(line.plain)
 
 
 def _line(entry: TraceEntry) -> Text:
@@ -126,4 +137,4 @@ def _draw(file: Path, header: TraceHeader, timeline: Timeline, path: Path) -> No
     picture = draw_timeline(timeline, nodes=header.nodes, title=f"{file.name}: {_about(header)}")
     path.write_text(picture, encoding="utf-8")
     count = len(timeline.notes)
-    typer.echo(f"{path}: {count} steps of calls, events and faults, {timeline.messages} messages")
+    click.echo(f"{path}: {count} steps of calls, events and faults, {timeline.messages} messages")

@@ -10,11 +10,12 @@ from collections.abc import Iterable
 from typing import Annotated, Any
 
 import attrs
-import typer
+import click
 
 from rpcnet._util.text import split_words
 from rpcnet.errors import ConfigError
 
+from ._parameters import option
 from ._unused import source_of
 
 
@@ -23,7 +24,7 @@ def items_of(texts: Iterable[str] | None) -> tuple[str, ...]:
     return tuple(item for text in texts or () for item in split_words(text))
 
 
-def check_middleware_sources(context: typer.Context) -> None:
+def check_middleware_sources(context: click.Context) -> None:
     """Check that no middleware is dropped unnoticed, because middleware may be what authenticates callers.
 
     An option replaces the whole list from the environment variable or the settings file, and the variable replaces the
@@ -69,43 +70,47 @@ class RequestOptions:
 
 MiddlewareOption = Annotated[
     list[str] | None,
-    typer.Option(
+    option(
         "--middleware",
         envvar="RPCNET_MIDDLEWARE",
         metavar="MODULE:NAME",
         help="Middleware around the handlers, or a list of it; repeatable, the outermost first.",
+        multiple=True,
     ),
 ]
 ClientMiddlewareOption = Annotated[
     list[str] | None,
-    typer.Option(
+    option(
         "--client-middleware",
         envvar="RPCNET_CLIENT_MIDDLEWARE",
         metavar="MODULE:NAME",
         help="Middleware around outgoing calls, or a list of it; repeatable, the outermost first.",
+        multiple=True,
     ),
 ]
 PropagateMetadataOption = Annotated[
     list[str] | None,
-    typer.Option(
+    option(
         "--propagate-metadata",
         envvar="RPCNET_PROPAGATE_METADATA",
         metavar="KEY",
         help="A metadata key that handlers pass on to the calls that they make; repeatable.",
+        multiple=True,
     ),
 ]
 LogMetadataOption = Annotated[
     list[str] | None,
-    typer.Option(
+    option(
         "--log-metadata",
         envvar="RPCNET_LOG_METADATA",
         metavar="KEY",
         help="A metadata key, such as x-request-id, to add to every log record of a call; repeatable.",
+        multiple=True,
     ),
 ]
 PreferZoneOption = Annotated[
     str | None,
-    typer.Option(
+    option(
         "--prefer-zone",
         envvar="RPCNET_PREFER_ZONE",
         metavar="ZONE",
@@ -114,19 +119,21 @@ PreferZoneOption = Annotated[
 ]
 TracebacksOption = Annotated[
     bool | None,
-    typer.Option(
+    option(
         "--tracebacks/--no-tracebacks",
         envvar="RPCNET_TRACEBACKS",
         show_default=False,
         help="Send the tracebacks and stacks of handlers to callers that request them; they may reveal secrets.",
+        is_flag=True,
     ),
 ]
 AccessLogOption = Annotated[
     bool | None,
-    typer.Option(
+    option(
         "--access-log/--no-access-log",
         envvar="RPCNET_ACCESS_LOG",
         show_default=False,
         help="Log each request to the logger rpcnet.access.",
+        is_flag=True,
     ),
 ]

@@ -33,8 +33,8 @@ from pathlib import Path
 from typing import Any
 
 import attrs
+import click
 import trio
-import typer
 
 import rpcnet
 from rpcnet._core.schemas.schema import MethodSchema
@@ -191,7 +191,7 @@ class Resumption:
 
 
 def _warn(text: str) -> None:
-    typer.echo(printable(f"rpcnet: {text}"), err=True)
+    click.echo(printable(f"rpcnet: {text}"), err=True)
 
 
 async def _hash_of(path: Path) -> str:

@@ -40,8 +40,8 @@ from functools import partial
 from typing import Any
 
 import attrs
+import click
 import trio
-import typer
 
 import rpcnet
 from rpcnet._builtin.event_forms import as_data, as_line, timed
@@ -372,7 +372,7 @@ def run_until_signal(
             and no application, because ``tuple()`` is empty.
 
     Raises:
-        typer.Exit: always.
+        click.exceptions.Exit: always.
     """
     undo_default_log = set_default_log(standard_error_handler())
     if log_level is not None:
@@ -385,7 +385,7 @@ def run_until_signal(
         code = _report_failure(error)
     finally:
         undo_default_log()
-    raise typer.Exit(code)
+    raise click.exceptions.Exit(code)
 
 
 async def _serve_and_note_end(serve: Callable[[], Awaitable[int]]) -> int:
@@ -422,7 +422,7 @@ def _report_failure(error: Exception) -> int:
     else:
         text = users_traceback(error)
     exit_limit.note_stopped(code)  # This comes first, because printing blocks if nobody reads the log.
-    typer.echo(text, err=True)
+    click.echo(text, err=True)
     return code
 
 

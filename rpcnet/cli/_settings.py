@@ -42,7 +42,7 @@ from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 import attrs
-import typer
+import click
 
 import rpcnet
 from rpcnet._net.addresses import check_setting
@@ -78,7 +78,7 @@ _STRATEGIES = {kind.__name__: kind for kind in (rpcnet.KeepMajority, rpcnet.Stat
 """The values for ``strategy`` in the table ``[partition]``."""
 
 
-def read_file(context: typer.Context, path: Path | None) -> Path | None:
+def read_file(context: click.Context, _: click.Parameter, path: Path | None) -> Path | None:
     """Read a file, and make its values the defaults of the command's options. This is the callback of ``--config``.
 
     Raises:
@@ -97,7 +97,7 @@ def read_file(context: typer.Context, path: Path | None) -> Path | None:
         options["seeds"] = file.seeds()
     if "tags" in file.settings:
         options["tags"] = [f"{key}={value}" for key, value in file.tags()]
-    # typer looks in `default_map` for the options that were not given.
+    # click looks in `default_map` for the options that were not given.
     context.default_map = {**(context.default_map or {}), **options}
     return path
 
@@ -199,7 +199,7 @@ class _File:
             raise rpcnet.ConfigError(f"{path}: {error}") from None
         self.settings = self._checked_names(written, _KNOWN)
 
-    def option(self, context: typer.Context, name: str) -> Any:
+    def option(self, context: click.Context, name: str) -> Any:
         """Check the value of an option, and return it as text, as if it came from the command line."""
         if name in _LISTS:
             return self._strings(name)
@@ -209,10 +209,10 @@ class _File:
             check_setting(f"{self._path}: {self._line(name)}{name}", value, is_dialled=_ADDRESSES[name])
         elif option is not None:  # It is None if `rpcnet agent` gets an option of `run`, which `read_file` refuses.
             try:
-                # typer will parse the value again later, but its error would not name the file and the line.
+                # click will parse the value again later, but its error would not name the file and the line.
                 option.process_value(context, value)
-            except typer.BadParameter as error:
-                self._refuse(f"{name} = {value!r}: {error.message.removeprefix('Value error, ')}", name)
+            except click.BadParameter as error:
+                self._refuse(f"{name} = {value!r}: {error.message}", name)
         return value
 
     def _strings(self, name: str) -> list[str]:

@@ -1,7 +1,7 @@
 """Warnings about settings that a command does not use, because no setting may be ignored silently.
 
 A setting can have three *sources*. In the order of precedence, these are an option on the command line, an environment
-variable, and a key in the file of ``--config``. typer calls them COMMANDLINE, ENVIRONMENT and DEFAULT_MAP.
+variable, and a key in the file of ``--config``. click calls them COMMANDLINE, ENVIRONMENT and DEFAULT_MAP.
 
 The rules of this file:
 
@@ -19,7 +19,7 @@ import os
 from collections.abc import Collection
 from typing import Any
 
-import typer
+import click
 
 from rpcnet._net.variables import (
     ALIASES,
@@ -33,10 +33,10 @@ from rpcnet._net.variables import (
 
 def warn_unused(setting: str, reason: str) -> None:
     """Print that a setting has no effect."""
-    typer.echo(f"rpcnet: {setting} has no effect, because {reason}", err=True)
+    click.echo(f"rpcnet: {setting} has no effect, because {reason}", err=True)
 
 
-def source_of(context: typer.Context, name: str) -> str | None:
+def source_of(context: click.Context, name: str) -> str | None:
     """Return what has set a parameter, such as "--bind", "RPCNET_BIND" or "bind in node.toml"; None for its default."""
     parameter = next((parameter for parameter in context.command.params if parameter.name == name), None)
     source = context.get_parameter_source(name)
@@ -50,13 +50,13 @@ def source_of(context: typer.Context, name: str) -> str | None:
     return parameter.opts[0]
 
 
-def is_on_command_line(context: typer.Context, name: str) -> bool:
+def is_on_command_line(context: click.Context, name: str) -> bool:
     """Return whether the command has this parameter, and has got its value from the command line."""
     source = context.get_parameter_source(name)
     return source is not None and source.name == "COMMANDLINE"
 
 
-def warn_of_other_variables(context: typer.Context, *, reads: Collection[str] = ()) -> None:
+def warn_of_other_variables(context: click.Context, *, reads: Collection[str] = ()) -> None:
     """Warn of the variables that are set, but that a long-running command does not read.
 
     Args:
@@ -83,7 +83,7 @@ def warn_of_other_variables(context: typer.Context, *, reads: Collection[str] = 
             warn_unused(variable, f"'rpcnet {context.command.name}' does not read it{hint}")
 
 
-def warn_of_unused_secret(context: typer.Context) -> None:
+def warn_of_unused_secret(context: click.Context) -> None:
     """Warn if a secret is set although a certificate is used.
 
     There is no warning if the certificate is on the command line, because an option is meant to override variables.
@@ -93,7 +93,7 @@ def warn_of_unused_secret(context: typer.Context) -> None:
         warn_unused(SECRET_VARIABLE, f"{source} names a certificate")
 
 
-def variables_read(context: typer.Context, *, for_workers: bool = False) -> list[str]:
+def variables_read(context: click.Context, *, for_workers: bool = False) -> list[str]:
     """Return the environment variables that the user's application must not set, because that would be too late.
 
     The command reads its options before it imports the application. So if the application sets ``RPCNET_BIND``, as

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import typer
+import click
 
 from ._node_options import NodeOptions, running_node
 from ._serving import run_until_signal, serve
@@ -12,7 +12,7 @@ __all__ = ["agent"]
 
 
 @running_node
-def agent(options: NodeOptions, context: typer.Context) -> None:
+def agent(options: NodeOptions, context: click.Context) -> None:
     """Run a member of a cluster, and print the cluster's events.
 
     The first line reports that the node is ready, with its name and address. Then follows one line per event, beginning

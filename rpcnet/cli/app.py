@@ -1,4 +1,4 @@
-"""The typer application ``rpcnet``, with its global options. ``_commands.py`` adds the commands.
+"""The click application ``rpcnet``, with its global options. ``_commands.py`` adds the commands.
 
 Exit codes, the same for every command:
 
@@ -20,9 +20,9 @@ drain timeout plus 20 seconds before it kills the process (``TimeoutStopSec=``, 
 
 from __future__ import annotations
 
-from typing import Annotated
+import functools
 
-import typer
+import click
 
 from rpcnet._version import __version__
 
@@ -30,44 +30,58 @@ from ._commands import AllCommands
 
 __all__ = ["app"]
 
-app: typer.Typer = typer.Typer(
-    cls=AllCommands,
-    no_args_is_help=True,
-    pretty_exceptions_enable=False,
-    rich_markup_mode=None,
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
 
-
-def _print_version(wanted: bool) -> None:  # noqa: FBT001 - typer passes it by position
+def _print_version(context: click.Context, _: click.Parameter, wanted: bool) -> None:  # noqa: FBT001 - click passes it by position
     """Print the version and exit, if ``--version`` was given."""
-    if not wanted:
+    if not wanted or context.resilient_parsing:
         return
     from rpcnet._net.quic.engines import engine_advice, engine_name  # noqa: PLC0415 - help does not need them
     from rpcnet.errors import ConfigError  # noqa: PLC0415
 
     try:
-        typer.echo(f"rpcnet {__version__} (QUIC engine: {engine_name()})")
+        click.echo(f"rpcnet {__version__} (QUIC engine: {engine_name()})")
     except ConfigError as error:
-        typer.echo(f"rpcnet {__version__}")
-        typer.echo(f"rpcnet: {error}", err=True)
-        raise typer.Exit(2) from None
+        click.echo(f"rpcnet {__version__}")
+        click.echo(f"rpcnet: {error}", err=True)
+        raise click.exceptions.Exit(2) from None
     if advice := engine_advice():
-        typer.echo(advice, err=True)
-    raise typer.Exit
+        click.echo(advice, err=True)
+    raise click.exceptions.Exit
 
 
-@app.callback()
-def rpcnet(
-    *,
-    debug: Annotated[bool, typer.Option("--debug", help="Show tracebacks of errors.")] = False,
-    _version: Annotated[
-        bool,
-        typer.Option(
-            "--version", "-V", help="Print the version and the QUIC engine.", callback=_print_version, is_eager=True
-        ),
-    ] = False,
-) -> None:
+def _set_up_completion(context: click.Context, parameter: click.Parameter, shell: str | None) -> None:
+    """Show or install the completion script and exit, if one of the two options was given."""
+    if shell is None or context.resilient_parsing:
+        return
+    from ._completion import install, login_shell, script_for  # noqa: PLC0415 - help does not need them
+
+    shell = shell or login_shell()
+    if parameter.name == "show_completion":
+        click.echo(script_for(shell, context.command))
+    else:
+        click.echo(f"Installed {install(shell, context.command)}; it takes effect in a new {shell} shell.")
+    raise click.exceptions.Exit
+
+
+_completion_option = functools.partial(
+    click.option, is_flag=False, flag_value="", metavar="[SHELL]", expose_value=False, callback=_set_up_completion
+)
+
+
+@click.group(cls=AllCommands, no_args_is_help=True, context_settings={"help_option_names": ["-h", "--help"]})
+@click.option("--debug", is_flag=True, help="Show tracebacks of errors.")
+@click.option(
+    "--version",
+    "-V",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_version,
+    help="Print the version and the QUIC engine.",
+)
+@_completion_option("--install-completion", help="Install completion for a shell; by default, for your own.")
+@_completion_option("--show-completion", help="Print that completion script.")
+def app(*, debug: bool) -> None:
     """Serve Python classes on a cluster, and call their methods.
 
     \b

@@ -10,13 +10,13 @@ from typing import Annotated, Any
 
 import attrs
 import trio
-import typer
 from rich.console import Console
 
 import rpcnet
 
 from ._asking import Question, StubMaker, asking
 from ._method import DescribedMethod
+from ._parameters import Number, WholeNumber, argument, option
 
 __all__ = ["Latencies", "bench"]
 
@@ -27,16 +27,14 @@ _BUCKETS_PER_E = 50
 @asking
 def bench(
     question: Question,
-    method: Annotated[
-        str, typer.Argument(metavar="SERVICE.METHOD", help="The method to call.")
-    ] = "rpcnet.Health.check",
+    method: Annotated[str, argument(metavar="[SERVICE.METHOD]", help="The method to call.")] = "rpcnet.Health.check",
     words: Annotated[
-        list[str] | None, typer.Argument(metavar="KEY=VALUE", help="Its arguments, as for 'rpcnet call'.")
+        list[str] | None, argument(metavar="[KEY=VALUE]...", help="Its arguments, as for 'rpcnet call'.", nargs=-1)
     ] = None,
     *,
-    seconds: Annotated[float, typer.Option("--seconds", min=0.01, max=86400, help="How long to measure.")] = 5.0,
+    seconds: Annotated[float, option("--seconds", help="How long to measure.", type=Number(min=0.01, max=86400))] = 5.0,
     concurrency: Annotated[
-        int, typer.Option("--concurrency", min=1, max=10_000, help="The number of concurrent calls.")
+        int, option("--concurrency", help="The number of concurrent calls.", type=WholeNumber(min=1, max=10_000))
     ] = 32,
 ) -> None:
     """Call a method repeatedly, and show its throughput and latency.

@@ -15,7 +15,7 @@ from contextlib import aclosing
 from pathlib import Path
 from typing import Annotated, Any, TypeAlias
 
-import typer
+import click
 
 import rpcnet
 from rpcnet._json.invalid import InvalidInput
@@ -23,6 +23,7 @@ from rpcnet._json.invalid import InvalidInput
 from ._asking import Question, asking
 from ._method import DescribedMethod, read_data
 from ._options import pairs
+from ._parameters import argument, option, path_type
 from ._resuming import Resumption, can_resume, position_of
 from ._transfers import PIPE, Transfer
 from ._versions import Members, StubMaker
@@ -31,42 +32,43 @@ __all__ = ["call"]
 
 _Input: TypeAlias = Annotated[
     Path | None,
-    typer.Option(
+    option(
         "--input",
         metavar="FILE",
-        exists=True,
-        dir_okay=False,
-        readable=True,
-        allow_dash=True,
         help="Send this file as the method's stream of bytes; - for standard input.",
+        type=path_type(exists=True, dir_okay=False, allow_dash=True),
     ),
 ]
 _Output: TypeAlias = Annotated[
     Path | None,
-    typer.Option(
-        "--output", metavar="FILE", dir_okay=False, help="Save a stream of bytes in this file; - for standard output."
+    option(
+        "--output",
+        metavar="FILE",
+        help="Save a stream of bytes in this file; - for standard output.",
+        type=path_type(dir_okay=False),
     ),
 ]
 
 _Continue: TypeAlias = Annotated[
-    bool, typer.Option("--continue", "-c", help="Resume the interrupted transfer of the file of --input or --output.")
+    bool,
+    option(
+        "--continue", "-c", help="Resume the interrupted transfer of the file of --input or --output.", is_flag=True
+    ),
 ]
 
 
 @asking
 def call(
     question: Question,
-    method: Annotated[
-        str, typer.Argument(metavar="SERVICE.METHOD", help="What to call, as in 'Printing.submit'.", show_default=False)
-    ],
+    method: Annotated[str, argument(metavar="SERVICE.METHOD", help="What to call, as in 'Printing.submit'.")],
     words: Annotated[
         list[str] | None,
-        typer.Argument(metavar="KEY=VALUE", help="The arguments: JSON, or text.", show_default=False),
+        argument(metavar="[KEY=VALUE]...", help="The arguments: JSON, or text.", nargs=-1),
     ] = None,
     *,
     data: Annotated[
         str | None,
-        typer.Option(
+        option(
             "--data",
             metavar="JSON|@FILE|-",
             help="Arguments as an object by name, or as an array by position: JSON, a file with it, or standard input.",
@@ -77,11 +79,11 @@ def call(
     resumes: _Continue = False,
     where: Annotated[
         str | None,
-        typer.Option("--where", metavar="SELECTOR", help="Call one of the nodes whose tags match, as in 'zone=eu'."),
+        option("--where", metavar="SELECTOR", help="Call one of the nodes whose tags match, as in 'zone=eu'."),
     ] = None,
     metadata: Annotated[
         list[str] | None,
-        typer.Option("--metadata", metavar="KEY=VALUE", help="Metadata to send with the call; repeatable."),
+        option("--metadata", metavar="KEY=VALUE", help="Metadata to send with the call; repeatable.", multiple=True),
     ] = None,
 ) -> None:
     """Call a method, and print its result as JSON.
@@ -123,7 +125,7 @@ async def _run(
     if files.resumes:
         prepared = await Resumption(described, args, find).prepare(files)
         if prepared is None:
-            typer.echo(f"{files.target} is already complete", err=True)
+            click.echo(f"{files.target} is already complete", err=True)
             return
         args, files = prepared
     try:

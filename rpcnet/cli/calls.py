@@ -14,7 +14,6 @@ from typing import Annotated
 
 import attrs
 import trio
-import typer
 from rich.table import Table
 
 import rpcnet
@@ -23,6 +22,7 @@ from rpcnet._handlers.call_listing import MAX_CALLS
 from ._asking import Question, asking
 from ._lines import data_of, print_json, print_text
 from ._outcomes import one_line, report_error
+from ._parameters import Number, WholeNumber, option
 from ._tables import duration, print_table, table, text_of
 from ._versions import Member, Members
 
@@ -41,14 +41,25 @@ def calls(
     question: Question,
     *,
     older_than: Annotated[
-        float, typer.Option("--older-than", metavar="SECONDS", min=0, help="Only calls that are at least this old.")
+        float,
+        option(
+            "--older-than",
+            metavar="SECONDS",
+            help="Only calls that are at least this old.",
+            type=Number(min=0),
+        ),
     ] = 0.0,
     stacks: Annotated[
-        bool, typer.Option("--stacks", help="Show where each call waits. Nodes need 'tracebacks = true' under [rpc].")
+        bool,
+        option(
+            "--stacks", help="Show where each call waits. Nodes need 'tracebacks = true' under [rpc].", is_flag=True
+        ),
     ] = False,
-    limit: Annotated[int, typer.Option("--limit", min=1, max=MAX_CALLS, help="Show at most this many calls.")] = 100,
+    limit: Annotated[
+        int, option("--limit", help="Show at most this many calls.", type=WholeNumber(min=1, max=MAX_CALLS))
+    ] = 100,
     where: Annotated[
-        str | None, typer.Option("--where", metavar="SELECTOR", help="Only nodes whose tags match, as in 'zone=eu'.")
+        str | None, option("--where", metavar="SELECTOR", help="Only nodes whose tags match, as in 'zone=eu'.")
     ] = None,
 ) -> None:
     """List the running and waiting calls of the whole cluster, the oldest first; with --node, those of one node.

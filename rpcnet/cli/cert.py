@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Annotated, Any
 from urllib.parse import quote
 
-import typer
+import click
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -37,29 +37,29 @@ from rpcnet._net.security.certificate_files import read_certificates, read_key
 from rpcnet._net.security.certificates import NodeIdentity, identity_in, is_authority, issue_authority, issue_leaf
 
 from ._lines import printable, to_line
+from ._parameters import CommandGroup, WholeNumber, argument, option, path_type, subcommand
 
 __all__ = ["cert"]
 
-cert: typer.Typer = typer.Typer(no_args_is_help=True, help="Create a certificate authority and mTLS certificates.")
+cert = CommandGroup("cert", no_args_is_help=True, help="Create a certificate authority and mTLS certificates.")
 
 _DAY = 86400.0
 _SKEW = 3600.0
 """A certificate is valid from this many seconds before its creation, because the clocks of machines differ."""
 
 DirectoryOption = Annotated[
-    Path, typer.Option("--dir", metavar="DIR", help="The directory of the CA.", file_okay=False)
+    Path,
+    option("--dir", metavar="DIR", help="The directory of the CA.", type=path_type(file_okay=False)),
 ]
-JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
+JsonOption = Annotated[bool, option("--json", help="Print JSON.", is_flag=True)]
 
 
-@cert.command("init")
+@subcommand(cert, "init")
 def init(
     *,
-    cluster: Annotated[
-        str, typer.Option("--cluster", envvar="RPCNET_CLUSTER", help="The name of the cluster.")
-    ] = "rpcnet",
+    cluster: Annotated[str, option("--cluster", envvar="RPCNET_CLUSTER", help="The name of the cluster.")] = "rpcnet",
     directory: DirectoryOption = Path("pki"),
-    days: Annotated[int, typer.Option("--days", min=1, max=36500, help="How long it is valid.")] = 3650,
+    days: Annotated[int, option("--days", help="How long it is valid.", type=WholeNumber(min=1, max=36500))] = 3650,
     as_json: JsonOption = False,
 ) -> None:
     """Create a certificate authority (CA) for a cluster, and its first gossip key.
@@ -86,17 +86,16 @@ def init(
     _write(files, as_json=as_json)
 
 
-@cert.command("issue")
+@subcommand(cert, "issue")
 def issue(
-    names: Annotated[
-        list[str], typer.Argument(metavar="NAME...", help="Names of nodes, servers or operators.", show_default=False)
-    ],
+    names: Annotated[list[str], argument(metavar="NAME...", help="Names of nodes, servers or operators.", nargs=-1)],
     *,
     prefix: Annotated[
-        bool, typer.Option("--prefix", help="Cover all names that begin with NAME, so that replicas can share it.")
+        bool,
+        option("--prefix", help="Cover all names that begin with NAME, so that replicas can share it.", is_flag=True),
     ] = False,
     directory: DirectoryOption = Path("pki"),
-    days: Annotated[int, typer.Option("--days", min=1, max=36500, help="How long they are valid.")] = 365,
+    days: Annotated[int, option("--days", help="How long they are valid.", type=WholeNumber(min=1, max=36500))] = 365,
     as_json: JsonOption = False,
 ) -> None:
     """Issue certificates: DIR/NAME.pem and DIR/NAME.key for each name.
@@ -114,13 +113,13 @@ def issue(
     expires = min(now + days * _DAY, authority.not_valid_after_utc.timestamp())
     if expires < now + (days - 1) * _DAY:
         until = f"{authority.not_valid_after_utc:%Y-%m-%d}"
-        typer.echo(f"rpcnet: --days {days}: the certificates expire earlier, with their authority on {until}", err=True)
+        click.echo(f"rpcnet: --days {days}: the certificates expire earlier, with their authority on {until}", err=True)
     files: dict[Path, bytes] = {}
     for name in names:
         key = Ed25519PrivateKey.generate()
         identity = NodeIdentity(str(organisations[0].value), name, is_prefix=prefix)
         if name.endswith("*"):
-            typer.echo(
+            click.echo(
                 f"rpcnet: the * in {name!r} is part of the name; for a prefix, use --prefix without it", err=True
             )
         leaf = issue_leaf(identity, key, authority=authority, signer=signer, begins=now - _SKEW, expires=expires)
@@ -131,9 +130,9 @@ def issue(
     _write(files, as_json=as_json)
 
 
-@cert.command("show")
+@subcommand(cert, "show")
 def show(
-    files: Annotated[list[Path], typer.Argument(metavar="FILE...", help="PEM files.", show_default=False)],
+    files: Annotated[list[Path], argument(metavar="FILE...", help="PEM files.", nargs=-1, type=path_type())],
     *,
     as_json: JsonOption = False,
 ) -> None:
@@ -144,12 +143,12 @@ def show(
     reports = [_about(certificate, path) for path in files for certificate in read_certificates(path, "file")]
     for report in reports:
         if as_json:
-            typer.echo(to_line(report))
+            click.echo(to_line(report))
         else:
             about = f"{report['kind']} {report['name']} of cluster {report['cluster']}"
             dates = f"{report['state']}, from {report['from'][:10]} to {report['until'][:10]}"
-            typer.echo(printable(f"{report['file']}: {about}; {dates}; issued by {report['issuer']}"))
-    raise typer.Exit(0 if all(report["state"] == "valid" for report in reports) else 1)
+            click.echo(printable(f"{report['file']}: {about}; {dates}; issued by {report['issuer']}"))
+    raise click.exceptions.Exit(0 if all(report["state"] == "valid" for report in reports) else 1)
 
 
 def _about(certificate: x509.Certificate, path: Path) -> dict[str, Any]:
@@ -210,4 +209,4 @@ def _write(files: Mapping[Path, bytes], *, as_json: bool) -> None:
                 file.write(content)
         except OSError as error:
             raise ConfigError(f"{path}: {error.strerror}") from None
-        typer.echo(to_line({"file": str(path)}) if as_json else str(path))
+        click.echo(to_line({"file": str(path)}) if as_json else str(path))

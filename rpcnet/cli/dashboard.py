@@ -10,8 +10,8 @@ import signal
 from collections.abc import Iterable, Sequence
 from typing import Annotated
 
+import click
 import trio
-import typer
 
 import rpcnet
 from rpcnet._dashboard import ClusterSource, dashboard_task
@@ -19,6 +19,7 @@ from rpcnet._net.addresses import is_relay
 
 from ._asking import Question, StubMaker, asking
 from ._outcomes import one_line
+from ._parameters import option
 from ._running import started_in_background
 from ._unused import warn_of_other_variables
 
@@ -55,7 +56,7 @@ def dashboard(
     question: Question,
     *,
     bind: Annotated[
-        str, typer.Option("--bind", metavar="HOST:PORT", help="The address to serve it at; port 0 picks a free one.")
+        str, option("--bind", metavar="HOST:PORT", help="The address to serve it at; port 0 picks a free one.")
     ] = "127.0.0.1:8400",
 ) -> None:
     """Show the cluster in a browser, until Ctrl-C.
@@ -98,5 +99,5 @@ def dashboard(
 
     try:
         question.ask(ask, needs_reader=False)
-    except typer.Exit as end:  # For a long-running command, SIGTERM is the normal end.
-        raise typer.Exit(0 if end.exit_code == 128 + signal.SIGTERM else end.exit_code) from None
+    except click.exceptions.Exit as end:  # For a long-running command, SIGTERM is the normal end.
+        raise click.exceptions.Exit(0 if end.exit_code == 128 + signal.SIGTERM else end.exit_code) from None

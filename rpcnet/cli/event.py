@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
-
 import rpcnet
 
 from ._asking import Question, StubMaker, asking
+from ._parameters import argument
 
 __all__ = ["event"]
 
@@ -16,8 +15,8 @@ __all__ = ["event"]
 @asking
 def event(
     question: Question,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The name of the event.", show_default=False)],
-    payload: Annotated[str, typer.Argument(metavar="TEXT", help="Its payload, up to about 500 bytes.")] = "",
+    name: Annotated[str, argument(metavar="NAME", help="The name of the event.")],
+    payload: Annotated[str, argument(metavar="[TEXT]", help="Its payload, up to about 500 bytes.")] = "",
 ) -> None:
     """Broadcast a small event to every node of the cluster; applications receive it as a UserEvent.
 

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import attrs
+import click
 import trio
-import typer
 
 import rpcnet
 from rpcnet._core.addresses import check_setting, is_loopback, parse_address
@@ -51,6 +51,7 @@ from ._options import (
     split_seeds,
 )
 from ._outcomes import debugging, printable, report_error
+from ._parameters import WholeNumber, option, path_type
 from ._request_options import (
     AccessLogOption,
     ClientMiddlewareOption,
@@ -74,12 +75,17 @@ TOKEN_VARIABLE = "RPCNET_GATEWAY_TOKEN"  # noqa: S105 - the name of the variable
 
 def _repeatable(name: str, metavar: str, text: str) -> object:
     """Return the declaration of an option that may be given several times."""
-    return typer.Option(name, metavar=metavar, help=f"{text}; repeatable.", show_default=False)
+    return option(name, metavar=metavar, multiple=True, help=f"{text}; repeatable.", show_default=False)
 
 
-def _limit(name: str, metavar: str, text: str) -> object:
-    """Return the declaration of an option that sets a limit."""
-    return typer.Option(name, metavar=metavar, help=text)
+def _limit(name: str, text: str) -> object:
+    """Return the declaration of an option that limits a count or a size."""
+    return option(name, metavar="N", type=int, help=text)
+
+
+def _time_limit(name: str, text: str) -> object:
+    """Return the declaration of an option that limits a duration."""
+    return option(name, metavar="SECONDS", type=float, help=text)
 
 
 @attrs.frozen(kw_only=True)
@@ -87,19 +93,29 @@ class _Options:
     """The options of the command, except ``--expose``."""
 
     bind: Annotated[
-        str, typer.Option("--bind", metavar="HOST:PORT", help="The address for HTTP; port 0 picks a free one.")
+        str, option("--bind", metavar="HOST:PORT", help="The address for HTTP; port 0 picks a free one.")
     ] = "127.0.0.1:8080"
     seeds: Annotated[
         list[str] | None,
-        typer.Option(
-            "--seed", envvar=SEED_VARIABLES, metavar="HOST:PORT", show_default=LOCAL, help="A seed node; repeatable."
+        option(
+            "--seed",
+            envvar=SEED_VARIABLES,
+            metavar="HOST:PORT",
+            show_default=LOCAL,
+            help="A seed node; repeatable.",
+            multiple=True,
         ),
     ] = None
     processes: Annotated[
-        int, typer.Option(metavar="N", min=1, help="How many processes serve the address; each has its own limits.")
+        int,
+        option(
+            metavar="N",
+            help="How many processes serve the address; each has its own limits.",
+            type=WholeNumber(min=1),
+        ),
     ] = 1
     no_token: Annotated[
-        bool, typer.Option("--no-token", help="Serve other machines without a token, as behind a proxy.")
+        bool, option("--no-token", help="Serve other machines without a token, as behind a proxy.", is_flag=True)
     ] = False
     origins: Annotated[list[str] | None, _repeatable("--allow-origin", "URL", "An origin that CORS allows")] = None
     hosts: Annotated[
@@ -109,45 +125,53 @@ class _Options:
         list[str] | None, _repeatable("--forward-header", "NAME", "A header that handlers get as metadata")
     ] = None
     token_header: Annotated[
-        str | None, typer.Option(metavar="NAME", help="A header for the token, so that Authorization can be forwarded.")
+        str | None, option(metavar="NAME", help="A header for the token, so that Authorization can be forwarded.")
     ] = None
     no_trace_context: Annotated[
-        bool, typer.Option("--no-trace-context", help="Do not forward the headers traceparent and tracestate.")
+        bool, option("--no-trace-context", help="Do not forward the headers traceparent and tracestate.", is_flag=True)
     ] = False
     client_middleware: ClientMiddlewareOption = None
     log_metadata: LogMetadataOption = None
     access_log: AccessLogOption = None
     prefer_zone: PreferZoneOption = None
     hedge: Annotated[
-        bool, typer.Option("--hedge", help="Send a slow idempotent call to a second worker too; meant for reads.")
+        bool,
+        option("--hedge", help="Send a slow idempotent call to a second worker too; meant for reads.", is_flag=True),
     ] = False
     max_metadata_bytes: Annotated[
-        int, _limit("--max-metadata-bytes", "N", "The size of the forwarded headers; nodes have this limit too.")
+        int, _limit("--max-metadata-bytes", "The size of the forwarded headers; nodes have this limit too.")
     ] = rpcnet.RpcConfig().max_metadata_bytes
     json_style: Annotated[
-        Style, typer.Option(help="The names and unions in JSON: rpcnet's own, or those of FastAPI.")
+        Style,
+        option(
+            help="The names and unions in JSON: rpcnet's own, or those of FastAPI.",
+            type=click.Choice(Style, case_sensitive=False),
+        ),
     ] = Style.RPCNET
-    tls_cert: Annotated[Path | None, typer.Option(metavar="FILE", help="The certificate for HTTPS.")] = None
-    tls_key: Annotated[Path | None, typer.Option(metavar="FILE", help="Its private key.")] = None
-    max_body_bytes: Annotated[int, _limit("--max-body-bytes", "N", "The size of a JSON body.")] = 1 << 20
-    max_upload_bytes: Annotated[int, _limit("--max-upload-bytes", "N", "The size of a stream of requests.")] = 1 << 30
-    max_depth: Annotated[int, _limit("--max-depth", "N", "How deep JSON may nest.")] = 32
-    max_requests: Annotated[int, _limit("--max-requests", "N", "How many requests may be in progress.")] = 1024
-    max_connections: Annotated[int, typer.Option(metavar="N", min=1, help="The maximum number of connections.")] = 2048
-    timeout: Annotated[float, _limit("--timeout", "SECONDS", "The time for a call without streams.")] = 60.0
-    stream_timeout: Annotated[float, _limit("--stream-timeout", "SECONDS", "The time for one with streams.")] = 3600.0
+    tls_cert: Annotated[Path | None, option(metavar="FILE", help="The certificate for HTTPS.", type=path_type())] = None
+    tls_key: Annotated[Path | None, option(metavar="FILE", help="Its private key.", type=path_type())] = None
+    max_body_bytes: Annotated[int, _limit("--max-body-bytes", "The size of a JSON body.")] = 1 << 20
+    max_upload_bytes: Annotated[int, _limit("--max-upload-bytes", "The size of a stream of requests.")] = 1 << 30
+    max_depth: Annotated[int, _limit("--max-depth", "How deep JSON may nest.")] = 32
+    max_requests: Annotated[int, _limit("--max-requests", "How many requests may be in progress.")] = 1024
+    max_connections: Annotated[
+        int, option(metavar="N", help="The maximum number of connections.", type=WholeNumber(min=1))
+    ] = 2048
+    timeout: Annotated[float, _time_limit("--timeout", "The time for a call without streams.")] = 60.0
+    stream_timeout: Annotated[float, _time_limit("--stream-timeout", "The time for one with streams.")] = 3600.0
     drain_timeout: Annotated[
-        int, typer.Option(metavar="SECONDS", min=1, help="How long a graceful shutdown waits for requests.")
+        int,
+        option(metavar="SECONDS", help="How long a graceful shutdown waits for requests.", type=WholeNumber(min=1)),
     ] = 10
     keep_alive: Annotated[
-        int, typer.Option(metavar="SECONDS", min=1, help="The idle timeout of keep-alive connections.")
+        int, option(metavar="SECONDS", help="The idle timeout of keep-alive connections.", type=WholeNumber(min=1))
     ] = 75  # This is nginx's default. A load balancer must close first, and most do so after 60 seconds.
     wait_for_worker: Annotated[
-        float, typer.Option(metavar="SECONDS", help="How long a request waits if its service has no worker.")
+        float, option(metavar="SECONDS", help="How long a request waits if its service has no worker.", type=float)
     ] = 0.0
     metrics: Annotated[
         str | None,
-        typer.Option(
+        option(
             metavar="HOST:PORT",
             help="Serve metrics for Prometheus at this address, under /metrics; needs the extra [prometheus].",
         ),
@@ -161,7 +185,7 @@ class _Options:
 @sharing(_Options)
 def gateway(
     options: _Options,
-    context: typer.Context,
+    context: click.Context,
     *,
     expose: Annotated[list[str], _repeatable("--expose", "SERVICE[.METHOD]", "What can be called")],
 ) -> None:
@@ -217,7 +241,7 @@ def gateway(
             )
     except rpcnet.RpcNetError as error:
         code = report_error(error, as_json=False)
-    raise typer.Exit(code)
+    raise click.exceptions.Exit(code)
 
 
 def _check_system() -> None:
@@ -230,7 +254,7 @@ def _make_room_for_connections(max_connections: int) -> None:
     """Raise the limit of open files, which the children of ``--processes`` inherit, or warn that it is too low."""
     low_limit = make_room(max_connections)
     if low_limit is not None:
-        typer.echo(
+        click.echo(
             f"rpcnet: --max-connections is {max_connections}, but this process may only open {low_limit} files; "
             "raise the hard limit (`ulimit -Hn`, or LimitNOFILE with systemd), or lower the option",
             err=True,
@@ -298,18 +322,18 @@ def serve_as_child(messages: int, connections: int) -> int:
             return child.run(server, _connector(options, security, middleware), collect)
         except rpcnet.RpcNetError as error:
             return report_error(error, as_json=False)
-        except typer.Exit as reported:  # `_middleware` has already printed the error.
+        except click.exceptions.Exit as reported:  # `_middleware` has already printed the error.
             return reported.exit_code
 
 
 def _print_offer(expose: list[str], url: str) -> None:
     """Print that the gateway is ready, and what it exposes."""
-    typer.echo(f"{url} offers {', '.join(expose)}")
+    click.echo(f"{url} offers {', '.join(expose)}")
 
 
 def _print_waiting(line: str) -> None:
     """Print why the gateway is still waiting for its cluster."""
-    typer.echo(printable(line), err=True)
+    click.echo(printable(line), err=True)
 
 
 def _create_parts(options: _Options, expose: list[str]) -> tuple[Gateway, GatewayServer, rpcnet.Security | None]:
@@ -386,8 +410,8 @@ def _middleware(options: _Options) -> list[rpcnet.Middleware[rpcnet.ClientCall]]
     except ApplicationConfigError as error:
         raise rpcnet.ConfigError(f"--client-middleware {error}") from None
     except ApplicationFailure as failure:
-        typer.echo(str(failure), err=True)
-        raise typer.Exit(1) from None
+        click.echo(str(failure), err=True)
+        raise click.exceptions.Exit(1) from None
 
 
 @asynccontextmanager
@@ -401,7 +425,7 @@ async def _metrics(
     with needing_prometheus("--metrics"):
         from rpcnet.ext.prometheus._gateway import serving_metrics  # noqa: PLC0415 - an extra
     async with serving_metrics(application, "--metrics", bind, middleware, security) as url:
-        typer.echo(f"metrics at {url}", err=True)
+        click.echo(f"metrics at {url}", err=True)
         yield
 
 
@@ -414,7 +438,7 @@ async def _metrics_of_children(parent: GatewayParent, bind: str | None) -> Async
     with needing_prometheus("--metrics"):
         from rpcnet.ext.prometheus._gateway import serving_gathered_metrics  # noqa: PLC0415 - an extra
     async with serving_gathered_metrics("--metrics", bind, parent.metrics) as url:
-        typer.echo(f"metrics at {url}", err=True)
+        click.echo(f"metrics at {url}", err=True)
         yield
 
 

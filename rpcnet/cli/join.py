@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
-
 import rpcnet
 
 from ._asking import Question, StubMaker, asking
 from ._options import split_seeds
+from ._parameters import argument
 
 __all__ = ["join"]
 
@@ -19,9 +18,7 @@ def join(
     question: Question,
     others: Annotated[
         list[str],
-        typer.Argument(
-            metavar="HOST:PORT...", help="Nodes of the cluster; one of them has to answer.", show_default=False
-        ),
+        argument(metavar="HOST:PORT...", help="Nodes of the cluster; one of them has to answer.", nargs=-1),
     ],
 ) -> None:
     """Make a node join other nodes; this also merges two clusters.

@@ -10,52 +10,51 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Annotated
 
-import typer
-
 import rpcnet
 
 from ._asking import Question, StubMaker, asking
 from ._lines import data_of, print_json
 from ._outcomes import one_line
+from ._parameters import CommandGroup, argument, option, subcommand
 from ._tables import print_table, table, text_of
 
 __all__ = ["keys"]
 
-keys: typer.Typer = typer.Typer(
+keys = CommandGroup(
+    "keys",
     no_args_is_help=True,
     help="Rotate the gossip key on all nodes: 'install' a new one, 'use' it, 'remove' the old one.",
 )
 
-KeyArgument = Annotated[
-    int, typer.Argument(metavar="KEY", help="Its number in 'rpcnet keys list'.", show_default=False)
-]
+KeyArgument = Annotated[int, argument(metavar="KEY", help="Its number in 'rpcnet keys list'.", type=int)]
 ForceOption = Annotated[
-    bool, typer.Option("--force", help="Continue even if live nodes are not ready; they miss gossip for a while.")
+    bool,
+    option("--force", help="Continue even if live nodes are not ready; they miss gossip for a while.", is_flag=True),
 ]
 
 
-@keys.command("list")
+@subcommand(keys, "list")
 @asking
 def list_keys(question: Question) -> None:
     """Show the keys, and how many nodes have and use each."""
     _report(question, lambda admin: admin.keys())
 
 
-@keys.command("install")
+@subcommand(keys, "install")
 @asking
 def install_key(question: Question) -> None:
     """Create a new key and distribute it to all nodes. A node creates it, and it never leaves the nodes."""
     _report(question, lambda admin: admin.install_key())
 
 
-@keys.command("use")
+@subcommand(keys, "use")
 @asking
 def use_key(question: Question, key_id: KeyArgument, *, force: ForceOption = False) -> None:
     """Make all nodes encrypt with a key that all of them have."""
     _report(question, lambda admin: admin.use_key(key_id, force))
 
 
-@keys.command("remove")
+@subcommand(keys, "remove")
 @asking
 def remove_key(question: Question, key_id: KeyArgument, *, force: ForceOption = False) -> None:
     """Make all nodes reject messages that are encrypted with a key."""

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Annotated
 
 import trio
-import typer
 from rich.console import Console
 
 import rpcnet
 
 from ._asking import Question, StubMaker, asking
+from ._parameters import option
 
 __all__ = ["leave"]
 
@@ -22,7 +22,7 @@ _INTERVAL = 0.25
 def leave(
     question: Question,
     *,
-    wait: Annotated[bool, typer.Option(help="Wait until it has left.")] = True,
+    wait: Annotated[bool, option("--wait/--no-wait", help="Wait until it has left.", is_flag=True)] = True,
 ) -> None:
     """Shut a node down gracefully: it finishes its calls, and leaves the cluster.
 

@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
 import trio
-import typer
 from rich.console import Group, RenderableType
 from rich.table import Table
 
@@ -18,6 +17,7 @@ from rpcnet._dashboard.figures import CallBook, Rates
 
 from ._asking import Question, StubMaker, asking
 from ._lines import data_of, print_json
+from ._parameters import option
 from ._tables import call_time, duration, listed, milliseconds, print_table, table, text_of, watch_live
 
 __all__ = ["members", "members_table", "read_members"]
@@ -34,11 +34,17 @@ def members(
     *,
     where: Annotated[
         str,
-        typer.Option("--where", metavar="SELECTOR", help="Only members whose tags match, as in 'role=worker,!gpu'."),
+        option("--where", metavar="SELECTOR", help="Only members whose tags match, as in 'role=worker,!gpu'."),
     ] = "",
-    watch: Annotated[bool, typer.Option("--watch", help="Refresh the table when it changes, until Ctrl-C.")] = False,
-    show_all: Annotated[bool, typer.Option("--all", help="Show every remembered member, as --json does.")] = False,
-    show_code: Annotated[bool, typer.Option("--code", help="Show the column 'code' in a pipe or a file too.")] = False,
+    watch: Annotated[
+        bool, option("--watch", help="Refresh the table when it changes, until Ctrl-C.", is_flag=True)
+    ] = False,
+    show_all: Annotated[
+        bool, option("--all", help="Show every remembered member, as --json does.", is_flag=True)
+    ] = False,
+    show_code: Annotated[
+        bool, option("--code", help="Show the column 'code' in a pipe or a file too.", is_flag=True)
+    ] = False,
 ) -> None:
     """Show the members of the cluster, including the last 20 that have failed or left.
 

@@ -5,14 +5,13 @@ from __future__ import annotations
 import datetime as dt
 from typing import Annotated
 
-import typer
-
 import rpcnet
 from rpcnet._builtin.event_forms import timed
 
 from ._asking import Question, StubMaker, asking
 from ._lines import print_json, print_text
 from ._outcomes import one_line
+from ._parameters import WholeNumber, option
 
 __all__ = ["monitor"]
 
@@ -22,7 +21,8 @@ def monitor(
     question: Question,
     *,
     count: Annotated[
-        int | None, typer.Option("--count", min=1, help="Exit after this many events.", show_default="no end")
+        int | None,
+        option("--count", help="Exit after this many events.", show_default="no end", type=WholeNumber(min=1)),
     ] = None,
 ) -> None:
     """Print the events of the cluster, one per line, until Ctrl-C.

@@ -10,13 +10,13 @@ from typing import Annotated
 
 import attrs
 import trio
-import typer
 
 import rpcnet
 from rpcnet._net.security.health_datagrams import HealthFlags
 
 from ._asking import Question, StubMaker, asking
 from ._lines import print_raw
+from ._parameters import WholeNumber, argument, option
 from ._quick_ping import check_flags, health_line
 from ._unused import is_on_command_line, warn_unused
 
@@ -26,13 +26,13 @@ __all__ = ["ping"]
 @asking
 def ping(
     question: Question,
-    place: Annotated[
-        str | None, typer.Argument(metavar="NODE", help="HOST:PORT, or a name; the same as --node.", show_default=False)
-    ] = None,
+    place: Annotated[str | None, argument(metavar="[NODE]", help="HOST:PORT, or a name; the same as --node.")] = None,
     *,
-    count: Annotated[int, typer.Option("--count", min=1, help="The number of checks.")] = 1,
-    ready: Annotated[bool, typer.Option("--ready", help="Also fail if the node is not ready for calls.")] = False,
-    service: Annotated[str, typer.Option("--service", help="Check one of its services.")] = "",
+    count: Annotated[int, option("--count", help="The number of checks.", type=WholeNumber(min=1))] = 1,
+    ready: Annotated[
+        bool, option("--ready", help="Also fail if the node is not ready for calls.", is_flag=True)
+    ] = False,
+    service: Annotated[str, option("--service", help="Check one of its services.")] = "",
 ) -> None:
     """Check whether a node is healthy, by hand or as a liveness or readiness probe.
 

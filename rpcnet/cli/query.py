@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
+import click
 
 import rpcnet
 
 from ._asking import Question, StubMaker, asking
 from ._lines import data_of, print_json, print_text
 from ._outcomes import one_line
+from ._parameters import argument, option
 
 __all__ = ["query"]
 
@@ -18,16 +19,20 @@ __all__ = ["query"]
 @asking
 def query(
     question: Question,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The name of the query.", show_default=False)],
-    payload: Annotated[str, typer.Argument(metavar="TEXT", help="Its payload, up to about 500 bytes.")] = "",
+    name: Annotated[str, argument(metavar="NAME", help="The name of the query.")],
+    payload: Annotated[str, argument(metavar="[TEXT]", help="Its payload, up to about 500 bytes.")] = "",
     *,
     where: Annotated[
-        str, typer.Option("--where", metavar="SELECTOR", help="Ask only nodes whose tags match, as in 'role=worker'.")
+        str, option("--where", metavar="SELECTOR", help="Ask only nodes whose tags match, as in 'role=worker'.")
     ] = "",
     wait: Annotated[
         float | None,
-        typer.Option(
-            "--wait", metavar="SECONDS", show_default="grows with the cluster", help="How long to collect responses."
+        option(
+            "--wait",
+            metavar="SECONDS",
+            show_default="grows with the cluster",
+            help="How long to collect responses.",
+            type=float,
         ),
     ] = None,
 ) -> None:
@@ -46,6 +51,6 @@ def query(
             await print_text(f"{one_line(node)}: {answer.decode(errors='backslashreplace')}")
         for problem, nodes in (("no answer from", report.silent), ("not reached:", report.unreached)):
             if nodes:
-                typer.echo(f"{problem} {one_line(', '.join(nodes))}", err=True)
+                click.echo(f"{problem} {one_line(', '.join(nodes))}", err=True)
 
     question.ask(ask)

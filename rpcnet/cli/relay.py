@@ -13,8 +13,8 @@ from functools import partial
 from typing import Annotated
 
 import attrs
+import click
 import trio
-import typer
 
 import rpcnet
 from rpcnet._net.addresses import check_setting
@@ -33,6 +33,7 @@ from ._options import (
     split_seeds,
 )
 from ._outcomes import report_error
+from ._parameters import WholeNumber, option
 from ._running import ending_signals, in_background
 from ._unused import warn_of_other_variables, warn_of_unused_secret
 
@@ -44,34 +45,49 @@ class _Options:
     """The options of the command. The limits have the names of the fields of ``RelayLimits``."""
 
     bind: Annotated[
-        str, typer.Option("--bind", metavar="HOST:PORT", help="The TCP address for clients; port 0 picks a free one.")
+        str, option("--bind", metavar="HOST:PORT", help="The TCP address for clients; port 0 picks a free one.")
     ] = "127.0.0.1:7947"
     seeds: Annotated[
         list[str] | None,
-        typer.Option(
-            "--seed", envvar=SEED_VARIABLES, metavar="HOST:PORT", show_default=LOCAL, help="A seed node; repeatable."
+        option(
+            "--seed",
+            envvar=SEED_VARIABLES,
+            metavar="HOST:PORT",
+            show_default=LOCAL,
+            help="A seed node; repeatable.",
+            multiple=True,
         ),
     ] = None
-    max_clients: Annotated[int, typer.Option(metavar="N", min=1, help="The maximum number of tunnels.")] = 256
+    max_clients: Annotated[int, option(metavar="N", help="The maximum number of tunnels.", type=WholeNumber(min=1))] = (
+        256
+    )
     max_clients_per_name: Annotated[
         int | None,
-        typer.Option(
-            metavar="N", min=1, show_default="half of --max-clients", help="How many tunnels one client name may have."
+        option(
+            metavar="N",
+            show_default="half of --max-clients",
+            help="How many tunnels one client name may have.",
+            type=WholeNumber(min=1),
         ),
     ] = None
     max_unauthenticated: Annotated[
-        int, typer.Option(metavar="N", min=1, help="The maximum number of unauthenticated connections.")
+        int, option(metavar="N", help="The maximum number of unauthenticated connections.", type=WholeNumber(min=1))
     ] = 256
     max_bytes_per_second: Annotated[
         int,
-        typer.Option(metavar="N", min=1 << 16, help="The bandwidth limit of a client, in both directions together."),
+        option(
+            metavar="N",
+            help="The bandwidth limit of a client, in both directions together.",
+            type=WholeNumber(min=1 << 16),
+        ),
     ] = 256 << 20
     handshake_timeout: Annotated[
-        int, typer.Option(metavar="SECONDS", min=1, help="The time within which a client must authenticate.")
+        int,
+        option(metavar="SECONDS", help="The time within which a client must authenticate.", type=WholeNumber(min=1)),
     ] = 5
     metrics: Annotated[
         str | None,
-        typer.Option(
+        option(
             metavar="HOST:PORT",
             help="Serve metrics for Prometheus at this address, under /metrics; needs the extra [prometheus].",
         ),
@@ -83,7 +99,7 @@ class _Options:
 
 
 @sharing(_Options)
-def relay(options: _Options, context: typer.Context) -> None:
+def relay(options: _Options, context: click.Context) -> None:
     """Let clients reach a cluster through one TCP address, until Ctrl-C.
 
     Run it beside the cluster. Commands and clients then take ws://HOST:PORT instead of a node, also through a forwarded
@@ -102,7 +118,7 @@ def relay(options: _Options, context: typer.Context) -> None:
     try:
         trio.run(_serve, options)
     except rpcnet.RpcNetError as error:
-        raise typer.Exit(report_error(error, as_json=False)) from None
+        raise click.exceptions.Exit(report_error(error, as_json=False)) from None
 
 
 async def _serve(options: _Options) -> None:
@@ -122,8 +138,8 @@ async def _serve(options: _Options) -> None:
                     from rpcnet.ext.prometheus._relay import metrics_application  # noqa: PLC0415 - an extra
                 listener = stack.enter_context(closing(await HttpListener.open("--metrics", options.metrics)))
                 await stack.enter_async_context(in_background(partial(listener.serve, metrics_application(running))))
-                typer.echo(f"metrics at {listener.url}metrics", err=True)
-            typer.echo(f"{url} relays to the cluster")
+                click.echo(f"metrics at {listener.url}metrics", err=True)
+            click.echo(f"{url} relays to the cluster")
             if signals is None:  # Both signals are ignored.
                 await trio.sleep_forever()
             else:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Annotated
 
 import trio
-import typer
 from rich.console import Console
 
 import rpcnet
 
 from ._asking import Question, StubMaker, asking
+from ._parameters import option
 
 __all__ = ["reload"]
 
@@ -23,7 +23,7 @@ def reload(
     question: Question,
     *,
     wait: Annotated[
-        bool, typer.Option("--wait", help="Wait until only new processes take calls, or the reload has failed.")
+        bool, option("--wait", help="Wait until only new processes take calls, or the reload has failed.", is_flag=True)
     ] = False,
 ) -> None:
     """Replace the worker processes of a node one by one, as SIGHUP does. The new ones import the code again.

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
-
 import rpcnet
 
 from ._asking import Question, StubMaker, asking
 from ._lines import data_of
 from ._outcomes import one_line
+from ._parameters import WholeNumber, argument, option
 from ._tables import milliseconds
 
 __all__ = ["rtt"]
@@ -19,9 +18,9 @@ __all__ = ["rtt"]
 @asking
 def rtt(
     question: Question,
-    target: Annotated[str, typer.Argument(metavar="NAME", help="The node at the other end.", show_default=False)],
+    target: Annotated[str, argument(metavar="NAME", help="The node at the other end.")],
     *,
-    count: Annotated[int, typer.Option("--count", min=1, max=100, help="How many calls to measure.")] = 3,
+    count: Annotated[int, option("--count", help="How many calls to measure.", type=WholeNumber(min=1, max=100))] = 3,
 ) -> None:
     """Show the round-trip time from the queried node to another one, estimated and measured.
 

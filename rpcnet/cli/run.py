@@ -34,8 +34,8 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import attrs
+import click
 import trio
-import typer
 
 import rpcnet
 from rpcnet._json.app_arguments import converted_arguments
@@ -58,6 +58,7 @@ from ._arguments import ArgumentSource
 from ._hangup import release_hangup, reloading_on_hangup
 from ._node_options import NodeOptions, running_node
 from ._own_server import check_own_server
+from ._parameters import argument, option
 from ._pool_options import KillAfterOption, MaxCallsJitterOption, MaxCallsOption, MaxMemoryOption, WorkersOption
 from ._request_options import (
     AccessLogOption,
@@ -80,20 +81,18 @@ if sys.platform == "win32":
 
 __all__ = ["run"]
 
-_ApplicationArgument = Annotated[
-    str, typer.Argument(metavar="MODULE:APP", help="What to serve, as in 'shop.services:app'.", show_default=False)
-]
+_ApplicationArgument = Annotated[str, argument(metavar="MODULE:APP", help="What to serve, as in 'shop.services:app'.")]
 _ReloadOption = Annotated[
-    bool, typer.Option("--reload", help="Restart when a Python file below the current directory changes.")
+    bool, option("--reload", help="Restart when a Python file below the current directory changes.", is_flag=True)
 ]
 
 
 @running_node
 def run(
     options: NodeOptions,
-    context: typer.Context,
+    context: click.Context,
     application: _ApplicationArgument,
-    words: Annotated[list[str] | None, typer.Argument(metavar="[NAME=VALUE]...", help="Arguments for APP.")] = None,
+    words: Annotated[list[str] | None, argument(metavar="[NAME=VALUE]...", help="Arguments for APP.", nargs=-1)] = None,
     *,
     middleware: MiddlewareOption = None,
     client_middleware: ClientMiddlewareOption = None,
@@ -108,7 +107,7 @@ def run(
     max_calls_jitter: MaxCallsJitterOption = None,
     max_memory: MaxMemoryOption = None,
     reload: _ReloadOption = False,
-    ends_with: Annotated[int | None, typer.Option("--ends-with", hidden=True)] = None,
+    ends_with: Annotated[int | None, option("--ends-with", hidden=True, type=int)] = None,
 ) -> None:
     """Serve an application, with graceful shutdown on SIGTERM and SIGINT.
 
@@ -143,7 +142,7 @@ def run(
 
 def _load_and_serve(
     options: NodeOptions,
-    context: typer.Context,
+    context: click.Context,
     application: str,
     source: ArgumentSource,
     *,
@@ -180,7 +179,7 @@ def _load_and_serve(
 
 
 def _load(
-    context: typer.Context,
+    context: click.Context,
     application: str,
     arguments: Arguments,
     workers: str | None,
@@ -208,7 +207,7 @@ def _load(
 
 async def _serve(
     options: NodeOptions,
-    context: typer.Context,
+    context: click.Context,
     application: str,
     imported: Callable[[], object],
     source: ArgumentSource,
@@ -285,7 +284,7 @@ def _worker_pids(server: Any) -> list[int]:
 
 
 def _middleware_for(
-    context: typer.Context, application: str, services: Sequence[object], requests: RequestOptions
+    context: click.Context, application: str, services: Sequence[object], requests: RequestOptions
 ) -> list[list[Any]]:
     """Import the middleware and the client middleware for services that run in this process, and return both lists."""
     has_pool = any(isinstance(service, rpcnet.ProcessPool) for service in services)
@@ -463,7 +462,7 @@ class _Supervisor:
                 code = await self._process.wait()
                 if not self._end_requested.is_set():
                     # The child has ended on its own. Starting it again would fail in the same way, so wait for an edit.
-                    typer.echo(f"ended with {code}; it restarts when a Python file changes", err=True)
+                    click.echo(f"ended with {code}; it restarts when a Python file changes", err=True)
                     await self._end_requested.wait()
                 if self._is_over:
                     return 128 - code if code < 0 else code  # A negative code is the signal that has killed the child.

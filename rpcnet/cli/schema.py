@@ -10,8 +10,6 @@ import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Annotated, Any
 
-import typer
-
 import rpcnet
 from rpcnet._core.schemas.cddl import to_cddl
 from rpcnet._core.schemas.compatibility import changes
@@ -21,6 +19,7 @@ from rpcnet._net.addresses import is_relay
 from ._asking import Question, asking
 from ._lines import print_json, print_text
 from ._outcomes import one_line
+from ._parameters import argument, option
 from ._versions import Members, Version, described
 
 __all__ = ["schema"]
@@ -31,16 +30,16 @@ def schema(
     question: Question,
     name: Annotated[
         str | None,
-        typer.Argument(
-            metavar="SERVICE[.METHOD]", help="What to show. Without it: everything but the built-in services."
-        ),
+        argument(metavar="[SERVICE[.METHOD]]", help="What to show. Without it: everything but the built-in services."),
     ] = None,
     *,
     where: Annotated[
         str | None,
-        typer.Option("--where", metavar="SELECTOR", help="Ask only nodes whose tags match, as in 'zone=eu'."),
+        option("--where", metavar="SELECTOR", help="Ask only nodes whose tags match, as in 'zone=eu'."),
     ] = None,
-    as_cddl: Annotated[bool, typer.Option("--cddl", help="Print the transmitted data as CDDL (RFC 8610).")] = False,
+    as_cddl: Annotated[
+        bool, option("--cddl", help="Print the transmitted data as CDDL (RFC 8610).", is_flag=True)
+    ] = False,
 ) -> None:
     """Show the services of a cluster, with their methods and the classes that they use.
 

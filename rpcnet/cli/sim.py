@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Annotated, Any, NoReturn
 
 import attrs
-import typer
+import click
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
@@ -32,44 +32,51 @@ from rpcnet._simulator.membership.scenario_json import scenario_from_json, scena
 from rpcnet._simulator.membership.scenarios import SCENARIOS, scenario_named
 from rpcnet._util.text import decode_text
 
+from ._parameters import CommandGroup, WholeNumber, argument, option, path_type, subcommand
 from ._replay import replay
 
 __all__ = ["figures_table", "report_data", "required_table", "scenarios_table", "sim"]
 
-sim: typer.Typer = typer.Typer(
-    no_args_is_help=True, help="Simulate the membership protocol with many nodes in virtual time, and view saved runs."
+sim = CommandGroup(
+    "sim",
+    no_args_is_help=True,
+    help="Simulate the membership protocol with many nodes in virtual time, and view saved runs.",
 )
 
 _MAX_SEEDS = 100_000
 
-SeedsOption = Annotated[int, typer.Option("--seeds", min=1, max=_MAX_SEEDS, help="The number of runs.")]
-SeedOption = Annotated[int, typer.Option("--seed", min=0, help="The seed of the first run; the others count up.")]
-JobsOption = Annotated[int | None, typer.Option("--jobs", min=1, max=256, help="Processes to use. Default: the cores.")]
-JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON object per scenario, nothing else.")]
-NodesOption = Annotated[int | None, typer.Option("--nodes", help="Override the number of nodes.", show_default=False)]
+SeedsOption = Annotated[int, option("--seeds", help="The number of runs.", type=WholeNumber(min=1, max=_MAX_SEEDS))]
+SeedOption = Annotated[
+    int, option("--seed", help="The seed of the first run; the others count up.", type=WholeNumber(min=0))
+]
+JobsOption = Annotated[
+    int | None, option("--jobs", help="Processes to use. Default: the cores.", type=WholeNumber(min=1, max=256))
+]
+JsonOption = Annotated[bool, option("--json", help="Print one JSON object per scenario, nothing else.", is_flag=True)]
+NodesOption = Annotated[
+    int | None, option("--nodes", help="Override the number of nodes.", show_default=False, type=int)
+]
 LossOption = Annotated[
-    float | None, typer.Option("--loss", help="Override the packet loss, 0 to 1.", show_default=False)
+    float | None, option("--loss", help="Override the packet loss, 0 to 1.", show_default=False, type=float)
 ]
 SecondsOption = Annotated[
-    float | None, typer.Option("--seconds", help="Override the duration, in virtual seconds.", show_default=False)
+    float | None, option("--seconds", help="Override the duration, in virtual seconds.", show_default=False, type=float)
 ]
 
 
-@sim.command("list")
+@subcommand(sim, "list")
 def list_scenarios(*, as_json: JsonOption = False) -> None:
     """Show the scenarios that come with rpcnet, with their requirements."""
     if as_json:
         for scenario in SCENARIOS:
-            typer.echo(json.dumps(json.loads(scenario_to_json(scenario))))
+            click.echo(json.dumps(json.loads(scenario_to_json(scenario))))
     else:
         _console().print(scenarios_table(SCENARIOS))
 
 
-@sim.command("run")
+@subcommand(sim, "run")
 def run(
-    scenario: Annotated[
-        str, typer.Argument(help="The name of a scenario, see 'rpcnet sim list', or a JSON file with one.")
-    ],
+    scenario: Annotated[str, argument(help="The name of a scenario, see 'rpcnet sim list', or a JSON file with one.")],
     *,
     nodes: NodesOption = None,
     loss: LossOption = None,
@@ -79,8 +86,10 @@ def run(
     jobs: JobsOption = None,
     plot_to: Annotated[
         Path | None,
-        typer.Option(
-            "--plot", help="Draw how the nodes saw each other in the first run, to this SVG file.", dir_okay=False
+        option(
+            "--plot",
+            help="Draw how the nodes saw each other in the first run, to this SVG file.",
+            type=path_type(dir_okay=False),
         ),
     ] = None,
     as_json: JsonOption = False,
@@ -90,21 +99,21 @@ def run(
     # There is one report for each scenario, so just one here. For a plot, the run of the first seed is kept in full.
     reports = run_all([chosen], range(seed, seed + seeds), jobs=jobs, records_first=plot_to is not None)
     if as_json:
-        typer.echo(json.dumps(report_data(reports[0])))
+        click.echo(json.dumps(report_data(reports[0])))
     else:
         _show(reports[0])
     if plot_to is not None and reports[0].recorded is not None:
         _draw(reports[0].recorded, plot_to)
-    raise typer.Exit(0 if reports[0].is_met else 1)
+    raise click.exceptions.Exit(0 if reports[0].is_met else 1)
 
 
-@sim.command("all")
+@subcommand(sim, "all")
 def run_every(
     *,
     seeds: SeedsOption = 20,
     seed: SeedOption = 0,
     jobs: JobsOption = None,
-    largest: Annotated[int, typer.Option("--up-to", help="Leave out scenarios with more nodes.")] = 1_000_000,
+    largest: Annotated[int, option("--up-to", help="Leave out scenarios with more nodes.", type=int)] = 1_000_000,
     as_json: JsonOption = False,
 ) -> None:
     """Run all scenarios and show the measured values next to the requirements."""
@@ -114,22 +123,24 @@ def run_every(
 
     def tell(report: Report) -> None:
         verdict = "ok" if report.is_met else "missed"
-        typer.echo(f"{report.scenario.name}: {verdict}, {report.core_seconds:.0f} s of one core", err=True)
+        click.echo(f"{report.scenario.name}: {verdict}, {report.core_seconds:.0f} s of one core", err=True)
 
     reports = run_all(scenarios, range(seed, seed + seeds), jobs=jobs, on_report=tell)
     comparisons = compare(reports)  # These are the requirements that relate the results of several scenarios.
     if as_json:
         for report in reports:
             own_comparisons = [row for row in comparisons if row.scenario == report.scenario.name]
-            typer.echo(json.dumps(report_data(report, own_comparisons)))
+            click.echo(json.dumps(report_data(report, own_comparisons)))
     else:
         rows = [row for report in reports for row in report.rows()]
         _console().print(required_table([*rows, *comparisons]))
         _show_breaches(reports)
-    raise typer.Exit(0 if all(report.is_met for report in reports) and all(row.is_met for row in comparisons) else 1)
+    raise click.exceptions.Exit(
+        0 if all(report.is_met for report in reports) and all(row.is_met for row in comparisons) else 1
+    )
 
 
-sim.command("replay")(replay)
+subcommand(sim, "replay")(replay)
 
 
 def _console() -> Console:
@@ -140,8 +151,8 @@ def _console() -> Console:
 
 def _refuse(message: str) -> NoReturn:
     """Print an error, and end the command with code 2."""
-    typer.echo(message, err=True)
-    raise typer.Exit(2)
+    click.echo(message, err=True)
+    raise click.exceptions.Exit(2)
 
 
 def _read(name: str) -> Scenario:
@@ -189,7 +200,7 @@ def _show(report: Report) -> None:
 def _show_breaches(reports: Sequence[Report]) -> None:
     for report in reports:
         for breach in report.breaches:
-            typer.echo(f"{report.scenario.name}, seed {breach.seed}: {breach.text}")
+            click.echo(f"{report.scenario.name}, seed {breach.seed}: {breach.text}")
 
 
 def _draw(result: SimulationResult, path: Path) -> None:

@@ -4,35 +4,34 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
-
 import rpcnet
 
 from ._asking import Question, StubMaker, asking
 from ._options import pairs, split_tags
 from ._outcomes import one_line
+from ._parameters import CommandGroup, argument, subcommand
 from ._tables import listed
 
 __all__ = ["tags"]
 
-tags: typer.Typer = typer.Typer(no_args_is_help=True, help="Change the tags of a node while it runs.")
+tags = CommandGroup("tags", no_args_is_help=True, help="Change the tags of a node while it runs.")
 
 
-@tags.command("set")
+@subcommand(tags, "set")
 @asking
 def set_tags(
     question: Question,
-    words: Annotated[list[str], typer.Argument(metavar="KEY=VALUE...", help="The tags.", show_default=False)],
+    words: Annotated[list[str], argument(metavar="KEY=VALUE...", help="The tags.", nargs=-1)],
 ) -> None:
     """Set tags of a node, the local one or that of --node, and keep the others. Print the resulting tags."""
     _change(question, pairs("tag", [tag for word in words for tag in split_tags(word)]), [])
 
 
-@tags.command("remove")
+@subcommand(tags, "remove")
 @asking
 def remove_tags(
     question: Question,
-    names: Annotated[list[str], typer.Argument(metavar="KEY...", help="Their names.", show_default=False)],
+    names: Annotated[list[str], argument(metavar="KEY...", help="Their names.", nargs=-1)],
 ) -> None:
     """Remove tags of a node, the local one or that of --node. Print the remaining tags."""
     _change(question, {}, names)

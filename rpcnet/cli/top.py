@@ -16,7 +16,6 @@ from typing import Annotated, Any
 
 import attrs
 import trio
-import typer
 from rich.console import Group, RenderableType
 
 import rpcnet
@@ -26,6 +25,7 @@ from rpcnet._dashboard.watcher import MOST_WORKERS, ask_workers
 
 from ._asking import Question, StubMaker, asking
 from ._lines import data_of, print_json
+from ._parameters import Number, WholeNumber, option
 from ._running import in_background
 from ._tables import call_time, table, text_of, watch_live
 from .members import members_table, read_members
@@ -41,9 +41,10 @@ _FIRST_COUNT_TIMEOUT = 2.0
 def top(
     question: Question,
     *,
-    interval: Annotated[float, typer.Option("--interval", min=0.1, help="Seconds between two updates.")] = 1.0,
+    interval: Annotated[float, option("--interval", help="Seconds between two updates.", type=Number(min=0.1))] = 1.0,
     count: Annotated[
-        int | None, typer.Option("--count", min=1, help="Exit after this many updates.", show_default="never")
+        int | None,
+        option("--count", help="Exit after this many updates.", show_default="never", type=WholeNumber(min=1)),
     ] = None,
 ) -> None:
     """Watch the cluster: members, their load, the slots and backlog of services, and recent events. Press q to quit.

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated
 import pydantic
 import pytest
 from annotated_types import Gt
-from typer.testing import CliRunner
+from click.testing import CliRunner
 
 import rpcnet
 from rpcnet.cli.app import app

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
+from click.testing import CliRunner
 
 from _ports import free_address
 from rpcnet._net.quic.engines import engine_name
@@ -22,6 +24,8 @@ from rpcnet.cli.app import app
     [
         ("xyzzy", "rpcnet: No such command 'xyzzy'; see 'rpcnet --help'\n"),
         ("members --xylophone", "--xylophone; see 'rpcnet members --help'\n"),
+        ("top --interval nan", "'nan' is not a valid number; see 'rpcnet top --help'\n"),
+        ("--show-completion csh", "name bash, zsh, fish, powershell or pwsh; see 'rpcnet --help'\n"),
         ("keys use new", "see 'rpcnet keys use --help'\n"),
         ("call", "rpcnet: Missing argument 'SERVICE.METHOD'; see 'rpcnet call --help'\n"),
     ],
@@ -39,12 +43,41 @@ def test_without_arguments_the_commands_are_listed() -> None:
 
 def test_a_shell_completes_commands_and_options() -> None:
     def completed(words: str) -> list[str]:
-        environment = {"_RPCNET_COMPLETE": "complete_bash", "COMP_WORDS": words, "COMP_CWORD": str(words.count(" "))}
-        return CliRunner().invoke(app, [], prog_name="rpcnet", env=environment).stdout.split()
+        environment = {"_RPCNET_COMPLETE": "bash_complete", "COMP_WORDS": words, "COMP_CWORD": str(words.count(" "))}
+        lines = CliRunner().invoke(app, [], prog_name="rpcnet", env=environment).stdout.split()
+        return [line.removeprefix("plain,") for line in lines]
 
     assert completed("rpcnet mem") == ["members"]
     assert completed("rpcnet keys ") == ["list", "install", "use", "remove"]
     assert completed("rpcnet members --wa") == ["--watch"]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux" or not shutil.which("bash"), reason="needs a recent bash")
+def test_installed_completion_works_in_bash_and_keeps_the_startup_file(tmp_path: Path) -> None:
+    home = tmp_path / "Ana's home"
+    home.mkdir()
+    (home / ".bashrc").write_bytes(original := b"# caf\xe9, without a last newline")
+    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+    environment = {**os.environ, "HOME": str(home), "SHELL": "/bin/bash", "PATH": path}
+    for _ in range(2):
+        subprocess.run([sys.executable, "-m", "rpcnet", "--install-completion"], env=environment, check=True)
+    startup = (home / ".bashrc").read_bytes()
+    assert startup.startswith(original + b"\n")
+    assert startup.count(b"rpcnet.sh") == 1
+    typing = 'source ~/.bashrc; COMP_WORDS=(rpcnet mem); COMP_CWORD=1; _rpcnet_completion rpcnet; echo "$COMPREPLY"'
+    assert subprocess.check_output([shutil.which("bash"), "-c", typing], env=environment) == b"members\n"
+
+
+@pytest.mark.parametrize("shell", ["zsh", "fish", "powershell", "pwsh"])
+def test_the_completion_script_of_a_named_shell_is_shown(shell: str) -> None:
+    assert "_RPCNET_COMPLETE" in CliRunner().invoke(app, ["--show-completion", shell]).stdout
+
+
+def test_the_help_shows_variables_and_defaults_as_they_are_written() -> None:
+    text = " ".join(CliRunner().invoke(app, ["agent", "--help"]).stdout.split())
+    assert "[env var: RPCNET_PROFILE; default: lan]" in text
+    assert 'default: ""' not in CliRunner().invoke(app, ["members", "--help"]).stdout
 
 
 @pytest.mark.slow

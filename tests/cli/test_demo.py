@@ -161,12 +161,12 @@ async def test_a_single_worker_is_rejected(tree: Path) -> None:
     assert done.returncode == 2
 
 
-@pytest.mark.parametrize("missing", ["typer", "rich"])
+@pytest.mark.parametrize("missing", ["click", "rich"])
 async def test_a_missing_extra_is_reported_in_one_line(missing: str) -> None:
     code = f"import sys; sys.modules[{missing!r}] = None; from rpcnet.__main__ import main; main()"
     done = await trio.run_process([sys.executable, "-c", code], capture_stdout=True, capture_stderr=True, check=False)
     assert (done.returncode, done.stdout) == (2, b"")
-    assert done.stderr == f"rpcnet: the command line needs {missing}: pip install typer rich\n".encode()
+    assert done.stderr == f"rpcnet: the command line needs {missing}: pip install click rich\n".encode()
 
 
 @pytest.mark.slow

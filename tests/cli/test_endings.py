@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import pytest
 import trio
 import trio.testing
-from typer.testing import CliRunner
+from click.testing import CliRunner
 
 import rpcnet
 from rpcnet.cli._lines import wait_reader_gone

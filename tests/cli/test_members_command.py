@@ -9,7 +9,6 @@ import subprocess
 import sys
 
 import pytest
-import typer
 
 import rpcnet
 from rpcnet.cli._quick_ping import quick_ping
@@ -29,7 +28,7 @@ def address(monkeypatch):
 
 def members(address, *options):
     with pytest.raises(SystemExit) as ended:
-        typer.main.get_command(app).main(["members", "--node", address, *options])
+        app.main(["members", "--node", address, *options])
     return ended.value.code
 
 

@@ -1,20 +1,17 @@
 """Middleware may authenticate callers, so it is never dropped silently."""
 
 import pytest
-import typer
 
 import rpcnet
 from rpcnet._net.variables import ReadVariables, refuse_misspelt_access
 from rpcnet.cli.app import app
-
-GROUP = typer.main.get_command(app)
 
 
 @pytest.fixture
 def complaints(tmp_path, monkeypatch, capsys):
     def run(*words):
         with pytest.raises(SystemExit) as ending:
-            GROUP.main(["run", "shop:Shop", f"--config={tmp_path / 'node.toml'}", *words])
+            app.main(["run", "shop:Shop", f"--config={tmp_path / 'node.toml'}", *words])
         complaint = capsys.readouterr().err
         assert ending.value.code == (2 if complaint else 0)
         return complaint

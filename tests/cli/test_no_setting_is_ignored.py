@@ -22,8 +22,8 @@ from random import Random
 import attrs
 import pytest
 import trio
-import typer
 from _called import Printing
+from click.testing import CliRunner
 
 import rpcnet
 from _pki import Files, root
@@ -43,7 +43,6 @@ from rpcnet.testing import local_cluster, run
 pytestmark = pytest.mark.medium
 
 SECRET = Random(0).randbytes(20).hex()
-GROUP = typer.main.get_command(app)
 
 
 def commands_in(group, path=""):
@@ -51,7 +50,7 @@ def commands_in(group, path=""):
         yield from commands_in(command, f"{name} ") if hasattr(command, "commands") else [(path + name, command)]
 
 
-COMMANDS = dict(commands_in(GROUP))
+COMMANDS = dict(commands_in(app))
 ADDRESS = "127.0.0.1:9"
 VALUES = {
     **dict.fromkeys(["bind", "advertise", "seed", "seeds", "node"], ADDRESS),
@@ -169,7 +168,7 @@ def folder(tmp_path_factory):
     Files(folder).write(ca=authority.pem, leaf=authority.leaf("a"), keys=base64.b64encode(bytes(range(32))).decode())
     (folder / "node.toml").write_text("join = 'background'")
     run(scenario, trace_messages=True).save(folder / "trace.jsonl")
-    GROUP.main(["cert", "init", "--dir", str(folder / "pki")], standalone_mode=False)
+    assert CliRunner().invoke(app, ["cert", "init", "--dir", str(folder / "pki")]).exit_code == 0
     return folder
 
 
@@ -215,7 +214,7 @@ def observe(folder, address, monkeypatch, capfd):
         level = logging.root.level
         with monkeypatch.context() as patch, pytest.raises(SystemExit):  # noqa: PT012
             patch.setattr(os, "environ", {**os.environ, "RPCNET_SECRET": SECRET, **environment})
-            GROUP.main([*command.split(), *ARGUMENTS.get(command, "").split(), *words])
+            app.main([*command.split(), *ARGUMENTS.get(command, "").split(), *words])
         logging.root.setLevel(level)
         said, complained = capfd.readouterr()
         assert not re.search("Traceback|is a bug", complained), complained

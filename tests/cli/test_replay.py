@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 import pytest
 import trio
+from click.testing import CliRunner
 from rich.console import Console
-from typer.testing import CliRunner
 
 from rpcnet._simulator.traces import timeline_drawing
 from rpcnet._simulator.traces.timeline import Flight, Selection, Timeline

@@ -13,11 +13,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+import click
 import httpx
 import pytest
 import trio
-import typer
-from typer.testing import CliRunner
+from click.testing import CliRunner
 
 import rpcnet
 import rpcnet.testing
@@ -128,7 +128,7 @@ def test_an_error_of_the_node_is_one_line(
     async def fail() -> int:
         raise error
 
-    with pytest.raises(typer.Exit) as caught:
+    with pytest.raises(click.exceptions.Exit) as caught:
         run_until_signal(fail)
     assert (caught.value.exit_code, capsys.readouterr().err) == (code, words)
 
@@ -137,7 +137,7 @@ def test_an_error_of_a_service_keeps_its_traceback(capsys: pytest.CaptureFixture
     async def fail() -> int:
         raise OSError("the disk is gone")
 
-    with pytest.raises(typer.Exit) as caught:
+    with pytest.raises(click.exceptions.Exit) as caught:
         run_until_signal(fail)
     shown = capsys.readouterr().err
     assert (caught.value.exit_code, "test_serving.py" in shown, "_running.py" in shown) == (1, True, False)

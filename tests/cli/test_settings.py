@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Annotated
 
 import pytest
-import typer
-from typer.testing import CliRunner
+from click.testing import CliRunner
 
 import rpcnet
 from rpcnet._net import variables
 from rpcnet.cli._node_options import NodeOptions, running_node
 from rpcnet.cli._options import split_seeds, split_tags, tidy_environment
+from rpcnet.cli._parameters import argument, command
 from rpcnet.cli._settings import configured, keys_in
 from rpcnet.cli.app import app
 
@@ -44,15 +45,15 @@ def told_variables(monkeypatch: pytest.MonkeyPatch) -> None:
 def told(path: Path | None, *arguments: str) -> tuple[NodeOptions, rpcnet.NodeConfig]:
     """Return the settings that a command reads from its arguments."""
     learnt: list[tuple[NodeOptions, rpcnet.NodeConfig]] = []
-    command = typer.Typer()
 
-    @command.command()
     @running_node
     def learn(options: NodeOptions) -> None:
         learnt.append((options, options.config()))
 
     tidy_environment()
-    result = CliRunner().invoke(command, [*([] if path is None else ["--config", str(path)]), *arguments])
+    result = CliRunner().invoke(
+        command(learn, "learn"), [*([] if path is None else ["--config", str(path)]), *arguments]
+    )
     assert result.exit_code == 0, result.output
     return learnt[0]
 
@@ -142,13 +143,11 @@ def test_names_of_settings_may_have_dashes_and_capitals(tmp_path: Path) -> None:
 def test_a_setting_at_the_end_of_the_file_is_reported(tmp_path, table, line, place):
     path = tmp_path / "node.toml"
     path.write_text(f'name = "till"\n[{table}]  # of the node\nzone = "eu"\n{line}\n', newline="\r\n")
-    command = typer.Typer()
 
-    @command.command()
     @running_node
-    def learn(options: NodeOptions, application: str = "") -> None: ...
+    def learn(options: NodeOptions, application: Annotated[str, argument()] = "") -> None: ...
 
-    warning = CliRunner().invoke(command, ["--config", str(path)], catch_exceptions=False).stderr
+    warning = CliRunner().invoke(command(learn, "learn"), ["--config", str(path)], catch_exceptions=False).stderr
     assert ("line 4: the setting" in warning and place in warning) if place else not warning
 
 
@@ -235,7 +234,7 @@ def test_a_character_that_only_looks_like_a_space_is_named(tmp_path: Path) -> No
 
 
 def test_a_file_takes_every_option_of_run_by_name(tmp_path: Path) -> None:
-    options = {each.name for each in typer.main.get_command(app).commands["run"].params if each.opts[0][0] == "-"}
+    options = {each.name for each in app.commands["run"].params if each.opts[0][0] == "-"}
     refused = set()
     for name in options:
         (tmp_path / "node.toml").write_text(f'{name} = "1"')

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import attrs
 import pytest
-from typer.testing import CliRunner
+from click.testing import CliRunner
 
 from rpcnet.cli.app import app
 from rpcnet.testing import SCENARIOS, HostGone, Requirement, Scenario, scenario_to_json

@@ -9,7 +9,7 @@ import httpx
 import pytest
 import trio
 from _listening import listening
-from typer.testing import CliRunner
+from click.testing import CliRunner
 
 import rpcnet
 from rpcnet._dashboard.server import TOKEN_VARIABLE

@@ -15,7 +15,6 @@ from typing import Any
 import httpx
 import kubernetes_validate
 import pytest
-import typer
 import yaml
 
 from _pki import Files, root
@@ -184,7 +183,7 @@ def test_the_options_of_the_commands_exist() -> None:
     commands = [pod["spec"]["containers"][0]["args"] for pod in PODS.values()]
     commands += [*(service["command"] for service in COMPOSED.values()), UNIT["ExecStart"].split()[1:]]
     for name, *arguments in commands:
-        command = typer.main.get_command(app).commands[name]  # type: ignore[attr-defined]
+        command = app.commands[name]  # type: ignore[attr-defined]
         known = {option for parameter in command.params for option in parameter.opts}
         assert {argument for argument in arguments if argument.startswith("--")} <= known
 

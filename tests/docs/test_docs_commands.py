@@ -6,7 +6,6 @@ import re
 
 import attrs
 import pytest
-import typer
 from _examples import ROOT, tables_of
 
 import rpcnet
@@ -24,7 +23,7 @@ SHOWN = sorted({found for text in TEXTS for found in re.findall(r"rpcnet ([a-z][
 
 @pytest.mark.parametrize("line", SHOWN)
 def test_the_options_of_a_command_exist(line: str) -> None:
-    command = typer.main.get_command(app)
+    command = app
     for word in line.split():
         if not hasattr(command, "commands"):
             break
@@ -60,7 +59,7 @@ def test_the_table_of_members_has_the_columns_that_are_shown() -> None:
 def test_every_command_is_listed() -> None:
     rows = tables_of(ROOT / "docs" / "command-line.md", "Commands")
     listed = {word for row in rows for word in re.findall(r"`rpcnet (\w+)", row[0])}
-    assert listed == set(typer.main.get_command(app).commands)  # type: ignore[attr-defined]
+    assert listed == set(app.commands)
 
 
 def test_the_exit_codes_that_are_listed_are_those_of_the_statuses() -> None:

@@ -18,7 +18,7 @@ from typing import Any
 import attrs
 import pytest
 from _peer import PATIENCE
-from typer.testing import CliRunner
+from click.testing import CliRunner
 
 from rpcnet.cli.app import app
 

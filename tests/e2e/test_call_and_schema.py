@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 from _commands import SECRET, Runner, Server, line_of, process, serving
-from typer.testing import CliRunner
+from click.testing import CliRunner
 
 import rpcnet
 from _pki import GOSSIP_KEY, Authority, Files, root

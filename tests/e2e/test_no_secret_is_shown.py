@@ -18,7 +18,7 @@ import httpx
 import pytest
 from _peer import PATIENCE
 from _stacks import lines_with, text_of_error, text_of_record
-from typer.testing import CliRunner
+from click.testing import CliRunner
 
 import rpcnet
 from _pki import Files, root

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import attrs
 import pytest
 from _commands import SECRET, Outcome, Runner, Server, line_of, process, serving
-from typer.testing import CliRunner
+from click.testing import CliRunner
 
 from rpcnet.cli.app import app
 

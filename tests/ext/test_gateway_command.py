@@ -34,7 +34,7 @@ from _gateway_processes import (
     wait_for_history,
 )
 from _store import BLOCK
-from typer.testing import CliRunner
+from click.testing import CliRunner
 
 import rpcnet
 from _stepping import PATIENCE

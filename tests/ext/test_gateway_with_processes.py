@@ -20,8 +20,8 @@ from pathlib import Path
 
 import pytest
 from _gateway_processes import ENVIRONMENT, TOKEN, client_of, connect, https_settings, needs_program, run, started
+from click.testing import CliRunner
 from prometheus_client.parser import text_string_to_metric_families
-from typer.testing import CliRunner
 
 from _ports import free_address
 from _stepping import PATIENCE

@@ -16,7 +16,7 @@ from pathlib import Path
 import attrs
 import pytest
 import trio
-from typer.testing import CliRunner
+from click.testing import CliRunner
 
 import rpcnet
 from _ports import free_address

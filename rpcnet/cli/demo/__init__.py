@@ -12,12 +12,13 @@ import signal
 from pathlib import Path
 from typing import Annotated
 
+import click
 import trio
-import typer
 from rich.console import Console
 
 import rpcnet
 from rpcnet.cli._outcomes import BROKEN_PIPE_CODE
+from rpcnet.cli._parameters import WholeNumber, option, path_type
 from rpcnet.cli._running import receive_signals
 
 from .job import Snapshot, snapshot, standard_library
@@ -35,18 +36,17 @@ def demo(
     *,
     input_path: Annotated[
         Path | None,
-        typer.Option(
+        option(
             "--input",
             help="Analyse every file under this directory. "
             "Without it: the running Python's standard library without its tests, some 12 MB.",
-            exists=True,
-            file_okay=False,
-            readable=True,
-            resolve_path=True,
+            type=path_type(exists=True, file_okay=False, resolve_path=True),
         ),
     ] = None,
-    workers: Annotated[int, typer.Option(min=2, max=64, help="The initial number of workers.")] = 4,
-    as_json: Annotated[bool, typer.Option("--json", help="Print the summary as JSON and nothing else.")] = False,
+    workers: Annotated[int, option(help="The initial number of workers.", type=WholeNumber(min=2, max=64))] = 4,
+    as_json: Annotated[
+        bool, option("--json", help="Print the summary as JSON and nothing else.", is_flag=True)
+    ] = False,
 ) -> None:
     """Run a cluster on this machine, kill one of its workers, and check that nothing is lost.
 
@@ -57,12 +57,12 @@ def demo(
     """
     files = standard_library() if input_path is None else snapshot(input_path)
     if not files.files:
-        raise typer.BadParameter(f"there is no file under {files.root}", param_hint="--input")
+        raise click.BadParameter(f"there is no file under {files.root}", param_hint="--input")
     result = _run(files, workers, _PipedConsole(quiet=as_json))
     if isinstance(result, int):
-        raise typer.Exit(result)
-    typer.echo(json.dumps(result.as_data(), indent=2) if as_json else "\n" + as_text(result))
-    raise typer.Exit(0 if result.ok else 1)
+        raise click.exceptions.Exit(result)
+    click.echo(json.dumps(result.as_data(), indent=2) if as_json else "\n" + as_text(result))
+    raise click.exceptions.Exit(0 if result.ok else 1)
 
 
 class _PipedConsole(Console):
@@ -78,7 +78,7 @@ def _run(files: Snapshot, workers: int, console: Console) -> Summary | int:
     """Return the summary, or the exit code if a signal or a broken pipe has interrupted the demo.
 
     Raises:
-        typer.Exit: the demo has failed, and its errors have been printed.
+        click.exceptions.Exit: the demo has failed, and its errors have been printed.
     """
     problems = ""
     try:
@@ -90,8 +90,8 @@ def _run(files: Snapshot, workers: int, console: Console) -> Summary | int:
         pass  # An `except*` block cannot return, so both cases are handled below.
     if not problems:  # The only error was the broken pipe.
         return BROKEN_PIPE_CODE
-    typer.echo(problems, err=True)
-    raise typer.Exit(1)
+    click.echo(problems, err=True)
+    raise click.exceptions.Exit(1)
 
 
 async def _run_until_signal(files: Snapshot, workers: int, view: View, processes: Workers) -> Summary | int:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from typer.testing import CliRunner
+from click.testing import CliRunner
 
 import rpcnet
 from rpcnet._net.quic import engines
