@@ -235,8 +235,11 @@ class Map(Group):
         if len(self.contents.generators) != self._seeded:
             self._seeded = len(self.contents.generators)
             self._seeds = self._call_seeds.of(self.contents.generators)
-        own_generators = self._pickler.generators
-        return TaskSeeds(self._taken, self._seeds | next_seeds(own_generators) if own_generators else self._seeds)
+        seeds = self._seeds
+        if self._pickler.generators:
+            seeds = seeds | next_seeds(self._pickler.generators)
+            self._pickler.generators.clear()
+        return TaskSeeds(self._taken, seeds)
 
     def _add(self, tasks: list[Task]) -> None:
         """Give tasks to the dispatcher, which raises ``RuntimeError`` if the executor is shut down.

@@ -23,6 +23,7 @@ from .writes import MISSING, absolute_name
 
 _MAX_USES = 256
 """The most searches whose results are cached."""
+_MAX_OF_LIBRARIES = 4096
 
 
 class Setting(NamedTuple):
@@ -64,6 +65,8 @@ class Settings:
         self._initializer = initializer
         self._uses: dict[object, Uses] = {}
         """Caches each search. The present values of its variables are examined for every call."""
+        self._of_libraries: dict[int, object] = {}
+        """The imported objects that are known to come from libraries, by ``id``, which saves time for each call."""
 
     def of(self, contents: Contents, *, in_files: bool) -> tuple[Changes | None, list[Pickle], set[str]]:
         """Return the changes for some tasks, a pickle for each setting, and the own modules that the tasks use.
@@ -79,8 +82,8 @@ class Settings:
         return None, [], set()
 
     def _uses_of(self, contents: Contents) -> Uses | None:
-        tasks = _code_of(contents)
-        initializer = _code_of(self._initializer)
+        tasks = self._code_of(contents)
+        initializer = self._code_of(self._initializer)
         by_value = tasks.by_value | initializer.by_value
         imported = tasks.imported + initializer.imported
         if not imported and not any(map(_needs_search, by_value)):
@@ -92,11 +95,15 @@ class Settings:
             uses = self._uses[key] = Uses(tasks, initializer)
         return uses
 
-
-def _code_of(contents: Contents) -> Code:
-    values = list(contents.imported.values())
-    imported = [value for value in values if program.own_module_of(value) or program.is_namespace_package(value)]
-    return Code(imported, frozenset(contents.code))
+    def _code_of(self, contents: Contents) -> Code:
+        imported = []
+        for address in contents.imported.keys() - self._of_libraries.keys():
+            value = contents.imported[address]
+            if program.own_module_of(value) or program.is_namespace_package(value):
+                imported.append(value)
+            elif len(self._of_libraries) < _MAX_OF_LIBRARIES:
+                self._of_libraries[address] = value
+        return Code(imported, frozenset(contents.code))
 
 
 def _needs_search(code: CodeType) -> bool:

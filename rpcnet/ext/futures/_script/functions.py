@@ -366,7 +366,6 @@ class FunctionPickler(TaskPickler):
 
     def _forget_values(self) -> None:
         """Keep the memo, so that the next pickle continues this one."""
-        self._open_definitions.clear()
 
     def _shares(self, namespace: Namespace) -> bool:
         """Make the functions from any module use one dictionary of globals in all pickles of a task."""
@@ -426,7 +425,7 @@ class ItemPickler(TaskPickler):
         # The remaining attributes describe only the current item. The attributes of `function` with similar names
         # cover all items.
         self.generators = {}
-        """The random generators in the item's own pickle that get streams."""
+        """The random generators in the item's own pickle that get streams. The caller takes them out."""
         self._supplemented: list[object] = []
         """The definitions that need a supplement."""
         self._independent: list[type] = []
@@ -444,7 +443,6 @@ class ItemPickler(TaskPickler):
         self._independent.clear()
         self._own.clear()
         self._globals.clear()
-        self.generators.clear()
         pickled = self.pickled(args)
 
         # Pickling has shown which definitions the item needs. Find a supplement that has them.
