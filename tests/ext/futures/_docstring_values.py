@@ -107,7 +107,7 @@ def pickle_if_carried(value):
 def problems_with(pool, script, value, data):
     script.sent_value = value
     script.compare_value = difference_from_pickle
-    read_global = eval("lambda data: compare_value(sent_value, data)", vars(script))
+    read_global = eval("lambda data: compare_value(sent_value, data, is_global=True)", vars(script))
     forms = {
         "argument": lambda: next(pool.map(difference_from_pickle, [value], [data])),
         "global": lambda: pool.submit(read_global, data).result(),

@@ -1,11 +1,14 @@
 """Compares any two values by all that pickle sees of them, because few objects have a useful ``==``."""
 
 import pickle
+import random
 from collections.abc import Iterator
 from types import CodeType, FunctionType, ModuleType
 
 import cloudpickle
 import numpy as np
+
+GENERATORS = (np.random.Generator, np.random.RandomState, np.random.BitGenerator, random.Random)
 
 
 def _parts(value):
@@ -36,7 +39,7 @@ def _parts(value):
     return len(reduced), [list(part) if isinstance(part, Iterator) else part for part in reduced]
 
 
-def difference(actual, expected):
+def difference(actual, expected, *, is_global=False):
     """Describe one difference, or return None."""
     pairs = [(actual, expected)]
     seen = set()
@@ -48,6 +51,8 @@ def difference(actual, expected):
             return f"{type(one)} instead of {type(other)}"
         if one is np.random.uniform.__self__:
             continue  # The reference says that objects use the global generator of their process.
+        if is_global and isinstance(one, GENERATORS):
+            continue  # Each task gets its own stream.
         summary, inner = _parts(one)
         other_summary, other_inner = _parts(other)
         if summary != other_summary:
@@ -56,8 +61,8 @@ def difference(actual, expected):
     return None
 
 
-def difference_from_pickle(value, data):
-    return difference(value, pickle.loads(data))
+def difference_from_pickle(value, data, *, is_global=False):
+    return difference(value, pickle.loads(data), is_global=is_global)
 
 
 def reloaded(data):
