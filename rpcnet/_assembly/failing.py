@@ -54,10 +54,7 @@ class FailureAnnouncer:
 
     def on_avoided(self, method: str, reason: str) -> None:
         """Record that a caller avoids this node. Unknown methods and reasons are ignored, to limit the memory."""
-        table = self._table()
-        handlers = (table.get(number) for number in range(len(table)))
-        names = [handler.definition.full_name for handler in handlers if handler is not None]
-        if method in (ALL_METHODS, *names) and reason in list(Reason):
+        if method in (ALL_METHODS, *self._table().method_names) and reason in list(Reason):
             self._avoided_until[method, reason] = trio.current_time() + _REPORT_LIFETIME
 
     def avoided(self) -> tuple[tuple[str, str], ...]:

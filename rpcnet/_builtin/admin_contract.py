@@ -5,8 +5,7 @@ The *contract* is the class that declares the methods, which callers use for the
 stops: it rejects new calls, and finishes the running ones. A *selector* is a condition on tags, such as ``"zone=eu"``.
 """
 
-from __future__ import annotations
-
+# Annotations are not postponed in this file. They are read late, when the public classes claim to be from `rpcnet`.
 from collections.abc import AsyncIterator
 from typing import Any
 

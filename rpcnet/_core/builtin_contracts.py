@@ -3,8 +3,7 @@
 The implementations are in ``_builtin``.
 """
 
-from __future__ import annotations
-
+# Annotations are not postponed in this file. They are read late, when the public classes claim to be from `rpcnet`.
 from collections.abc import AsyncIterator
 from typing import Any
 
