@@ -63,6 +63,7 @@ from rpcnet._simulator.membership.scenario import (
 )
 from rpcnet._simulator.net.latency import AnyLatency, Latency
 from rpcnet._simulator.net.memory import MemoryNetwork
+from rpcnet._simulator.traces.fields import HostChange
 from rpcnet._simulator.traces.recorder import Recorder
 from rpcnet._tasks.channels.proofs import PROOF_PATIENCE, await_proof
 from rpcnet._util.checks import check_number, check_whole, checked
@@ -272,14 +273,14 @@ class SimulatedCluster(Processes, NetworkFaults):
         See :meth:`run_on`. A node that is still starting also ends; a node that is down stays down.
         """
         check_node(node, self._network, "crash")
-        self._note_fault(node.name, "crashes")
+        self._note_fault(node.name, "crashes", HostChange("crash"))
         self._lose_data(node, "unsynced")
         await self._kill(node, self._network.crash)
 
     async def kill(self, node: SimulatedNode) -> None:
         """Kill a node's process, without a goodbye; its host stays up and reports the port as closed. A checkpoint."""
         check_node(node, self._network, "kill")
-        self._note_fault(node.name, "is killed")
+        self._note_fault(node.name, "is killed", HostChange("crash"))
         await self._kill(node, self._network.kill)
 
     async def bounce(
@@ -306,7 +307,7 @@ class SimulatedCluster(Processes, NetworkFaults):
             await self.crash(node)
         # A program has no `make`. It opens its next node itself.
         next_node = node.node if node.make is None else node.make(node.address, seeds)
-        self._note_fault(node.name, "starts again with an empty disk" if wipe else "starts again")
+        self._note_fault(node.name, "starts again with an empty disk" if wipe else "starts again", HostChange("start"))
         if wipe:
             node.disk.files.clear()
             self._lose_data(node, "everything")
@@ -325,7 +326,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         it uses neither of them. A paused node stops after it resumes; a node that is down stays down.
         """
         check_node(node, self._network, "stop")
-        self._note_fault(node.name, "leaves")
+        self._note_fault(node.name, "leaves", HostChange("leave"))
         # Deliver SIGTERM to the newest signal receiver of Trio, or else to asyncio's handler, or else cancel the task.
         if receivers := node.environment.process.signal_receivers:
             with suppress(trio.WouldBlock):  # A signal is already pending, and equal signals merge.
@@ -911,7 +912,7 @@ class _Player:
                 if attempt_began >= self._begun + self._schedule.end:
                     self.failure = error  # All faults were over when this attempt began, so they cannot explain it.
                     return
-                self._note(node, "reaches no seed and ends")
+                self._note(node, "reaches no seed and ends", HostChange("leave"))
                 await trio.sleep(RETRY_INTERVAL)
             except trio.BrokenResourceError:
                 if self._times_ended[node] == times_ended:
@@ -929,5 +930,5 @@ class _Player:
                 return
         await self._cluster.bounce(node, wipe=wipe)
 
-    def _note(self, node: SimulatedNode, what: str) -> None:
-        self._cluster._note(node.name, what)  # noqa: SLF001 - the player is a part of the cluster
+    def _note(self, node: SimulatedNode, what: str, change: HostChange | None = None) -> None:
+        self._cluster._note(node.name, what, fields=change)  # noqa: SLF001 - the player is a part of the cluster

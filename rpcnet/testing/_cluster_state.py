@@ -9,6 +9,7 @@ from __future__ import annotations
 import trio
 
 from rpcnet._simulator.net.memory import MemoryNetwork
+from rpcnet._simulator.traces.fields import Fields
 from rpcnet._simulator.traces.recorder import Recorder
 from rpcnet._simulator.traces.trace import EntryKind, Trace
 
@@ -61,14 +62,16 @@ class ClusterState:
         if self._is_over:
             raise RuntimeError("the run of this cluster is over")
 
-    def _note_fault(self, node: str, what: str) -> None:
+    def _note_fault(self, node: str, what: str, fields: Fields | None = None) -> None:
         """Record an operation of the test in the trace; raise RuntimeError if the run is over."""
         self._check_goes_on()
-        self._note(node, what)
+        self._note(node, what, fields=fields)
 
-    def _note(self, node: str, what: str, kind: EntryKind = "fault", cause: int = 0) -> None:
-        """Add an entry to the trace. The arguments are the fields of ``TraceEntry``."""
-        self._recorder.note(self._clocks.true_time(), node, what, kind, cause)
+    def _note(
+        self, node: str, what: str, kind: EntryKind = "fault", cause: int = 0, *, fields: Fields | None = None
+    ) -> None:
+        """Add an entry to the trace. The arguments are the attributes of ``TraceEntry``."""
+        self._recorder.note(self._clocks.true_time(), node, what, kind, cause, fields=fields)
         self._notify()
 
     def _notify(self) -> None:

@@ -21,6 +21,7 @@ import trio
 
 from rpcnet._simulator.net.latency import AnyLatency, as_latency
 from rpcnet._simulator.net.memory import MemoryNetwork
+from rpcnet._simulator.traces.fields import HostChange
 from rpcnet._simulator.traces.recorder import Recorder
 from rpcnet._util.checks import check_number
 
@@ -58,14 +59,14 @@ class HostFaults(ClusterState):
         if node.task is None or node.ended.is_set():
             self._note_fault(node.name, "is down, so it cannot be paused")
             return
-        self._note_fault(node.name, "is paused")
+        self._note_fault(node.name, "is paused", HostChange("pause"))
         node.is_paused = True
         self._queue.freeze(node.task)
 
     def resume(self, node: SimulatedNode) -> None:
         """Resume a paused node. This has no effect on a node that is not paused."""
         check_node(node, self._network, "resume")
-        self._note_fault(node.name, "resumes")
+        self._note_fault(node.name, "resumes", HostChange("resume"))
         node.is_paused = False
         self._thaw(node)
 

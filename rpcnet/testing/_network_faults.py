@@ -25,6 +25,7 @@ import attrs
 from rpcnet._simulator.net.latency import AnyLatency, Latency, as_latency
 from rpcnet._simulator.net.memory import Link, LinkSettings
 from rpcnet._simulator.net.memory_links import Bottleneck
+from rpcnet._simulator.traces.fields import ALL, LinkChange
 from rpcnet.errors import ConfigError
 
 from ._arguments import Host, Hosts, hosts_of, names_of, records_of
@@ -61,7 +62,7 @@ class NetworkFaults(ClusterState):
     def repair(self, one: Hosts = None, other: Hosts = None) -> None:
         """End all partitions, or those between two hosts or groups, in both directions."""
         if one is None and other is None:
-            self._note_fault("network", "repair")
+            self._note_fault("network", "repair", LinkChange("repair"))
             self._network.repair()
         else:
             self._separate("repair", one, other, is_blocked=False)
@@ -74,7 +75,8 @@ class NetworkFaults(ClusterState):
         """Cut or repair the links between two groups of hosts, and record that in the trace."""
         first_group = self._hosts(one, what)
         second_group = self._hosts(other, what)
-        self._note_fault("network", f"{what} {_names(first_group)} | {_names(second_group)}")
+        change = LinkChange(what, tuple(_names(first_group)), tuple(_names(second_group)))
+        self._note_fault("network", f"{what} {_names(first_group)} | {_names(second_group)}", change)
         for pair in _pairs(first_group, second_group, both_ways=True):
             self._network.change(*pair, is_blocked=is_blocked)
 
@@ -261,7 +263,9 @@ class NetworkFaults(ClusterState):
         description = f"{what} {', '.join(_names(sources))} {arrow} {', '.join(_names(destinations))}"
         if value is not None:
             description += f" is {value}"
-        self._note_fault("network", description)
+        shown_value = "" if value is None else str(value)
+        change = LinkChange(what, tuple(_names(sources)), tuple(_names(destinations)), not both_ways, shown_value)
+        self._note_fault("network", description, change)
         for pair in _pairs(sources, destinations, both_ways=both_ways):
             self._network.change(*pair, **changes)
 
@@ -303,7 +307,7 @@ def _names(hosts: Sequence[Host | None]) -> list[str]:
 
 def _name(host: Host | None) -> str:
     if host is None:
-        return "all"
+        return ALL
     return host if isinstance(host, str) else host.name
 
 

@@ -47,6 +47,7 @@ from rpcnet._net.rpc.expiries import Expiries, Expiry
 from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._services.definitions import BUILTIN_PREFIX
 from rpcnet._simulator.net.patching import assigned
+from rpcnet._simulator.traces.fields import CallStep, StepAction
 from rpcnet._simulator.traces.recorder import MAX_ENTRIES
 from rpcnet._util.blocks import Block
 from rpcnet._util.bounded_dict import BoundedDict
@@ -120,13 +121,18 @@ class _Call:
     """One call, with all its attempts and handlers."""
 
     number: int
-    text: str
-    """The method and its arguments, as in ``Shop.order('tea')``."""
+    method: str
+    arguments: str
     attempts: int = 0
     n_harmless: int = 0
     """How many of the attempts have failed with ``never_ran``."""
     is_waiting: bool = False
     """Whether the call waits for a worker or a slot, so that no attempt would record its failure."""
+
+    @property
+    def text(self) -> str:
+        """The method and its arguments, as in ``Shop.order('tea')``."""
+        return f"{self.method}({self.arguments})"
 
 
 class Calls:
@@ -145,7 +151,7 @@ class Calls:
 
     def new(self, method: str, body: bytes) -> _Call:
         """Give a call its number."""
-        return _Call(next(self._numbers), f"{method}({_shown(body, is_list=True)})")
+        return _Call(next(self._numbers), method, _shown(body, is_list=True))
 
 
 def _order_of(attempt: Attempt[Any]) -> int:
@@ -160,8 +166,8 @@ class CallRecorder:
     _port: Port
     """The name and the address of the endpoint."""
     _calls: Calls
-    _note: Callable[[str, int], None]
-    """Adds an entry to the trace, given its description and the number of its call."""
+    _note: Callable[[str, CallStep, int], None]
+    """Adds an entry to the trace, given its description, its fields and the number of its call."""
     _report: Callable[[BaseException, str, int], None]
     """Reports an undeclared exception, given the method that raised it and the number of its call."""
     _process: Process
@@ -189,15 +195,24 @@ class CallRecorder:
         if attempt.peer is None or client_on_end is None:
             call.is_waiting = True
             where = "" if attempt.target.node is None else f" at {attempt.target.node}"
-            self._note(f"finds no free worker for {call.text}{where}", call.number)
+            self._note(
+                f"finds no free worker for {call.text}{where}",
+                CallStep("finds", call.method, call.arguments, attempt.target.node or ""),
+                call.number,
+            )
             return
         call.is_waiting = False
         call.attempts += 1
         where = attempt.peer.name or attempt.peer.address
-        self._note(f"calls {call.text}, attempt {call.attempts} at {where}", call.number)
+        self._note(
+            f"calls {call.text}, attempt {call.attempts} at {where}",
+            CallStep("calls", call.method, call.arguments, where),
+            call.number,
+        )
 
         def end(peer: Peer, error: StatusError | None) -> None:
             """Record the outcome of the attempt, and then pass it on to the client."""
+            step = CallStep("gets")
             if error is None:
                 calls.by_order.pop(order, None)
                 text = f"gets the result of {call.text}"
@@ -209,8 +224,9 @@ class CallRecorder:
             else:
                 if error.never_ran:
                     call.n_harmless += 1
-                text = f"fails {call.text}: {described(error)}"
-            self._note(text, call.number)
+                step = CallStep("fails", outcome=described(error))
+                text = f"fails {call.text}: {step.outcome}"
+            self._note(text, step, call.number)
             client_on_end(peer, error)
 
         attempt.count_end = end  # Wrap the client's callback, to learn when the attempt ends.
@@ -233,7 +249,7 @@ class CallRecorder:
         except (RpcNetError, trio.Cancelled) as error:
             if call.is_waiting:
                 reason = described(error if isinstance(error, RpcNetError) else status_of(error, deadline))
-                self._note(f"fails {call.text}: {reason}", call.number)
+                self._note(f"fails {call.text}: {reason}", CallStep("fails", outcome=reason), call.number)
             if isinstance(error, StatusError) and error.never_ran and call.n_harmless < call.attempts:
                 setattr(error, _HAS_RUN_EARLIER, True)
             raise
@@ -260,13 +276,13 @@ class CallRecorder:
             calls.parameters[name] = tuple(parameter.name for parameter in method.parameters)
         served = calls.requests.find(self._port, call, name) or calls.new(name, call.body)
         self._serving[call] = served
-        verb = "runs" if is_own_call(call) else "serves"  # A periodic method has no caller.
-        self._note(f"{verb} {served.text}", served.number)
+        verb: StepAction = "runs" if is_own_call(call) else "serves"  # A periodic method has no caller.
+        self._note(f"{verb} {served.text}", CallStep(verb, served.method, served.arguments), served.number)
 
     def on_error(self, call: IncomingCall, error: BaseException) -> None:
         """At the server, report an exception that a handler has raised without declaring it."""
         if (served := self._serving.get(call)) is not None:
-            self._report(error, served.text.partition("(")[0], served.number)  # The method, without the arguments.
+            self._report(error, served.method, served.number)
 
     def on_end(self, call: IncomingCall, answer: bytes | Exception | None) -> None:
         """At the server, record the end of a handler. ``answer`` is its serialized result, its error, or None.
@@ -276,11 +292,13 @@ class CallRecorder:
         if (served := self._serving.pop(call, None)) is None:
             return
         if answer is None:
-            self._note(f"cancels {served.text}", served.number)
+            self._note(f"cancels {served.text}", CallStep("cancels"), served.number)
         elif isinstance(answer, Exception):
-            self._note(f"answers {served.text} with {described(answer)}", served.number)
+            step = CallStep("answers", outcome=described(answer))
+            self._note(f"answers {served.text} with {step.outcome}", step, served.number)
         else:
-            self._note(f"returns {_shown(answer) or None} from {served.text}", served.number)
+            step = CallStep("returns", outcome=_shown(answer) or "None")
+            self._note(f"returns {step.outcome} from {served.text}", step, served.number)
 
 
 @contextmanager

@@ -54,8 +54,8 @@ from rpcnet._handlers.asyncio.hints import lacks_asyncio
 from rpcnet._middleware.middleware import sole_error
 from rpcnet._net.environment import set_environment_here
 from rpcnet._simulator.net.memory import MemoryNetwork
+from rpcnet._simulator.traces.fields import CallStep, HostChange
 from rpcnet._simulator.traces.recorder import Moment, Recorder
-from rpcnet._simulator.traces.trace import EntryKind
 from rpcnet._util.observers import RunObserver, run_observer
 from rpcnet._util.tracebacks import keeping_frames
 from rpcnet._util.trio_internals import default_limiter_from
@@ -177,7 +177,7 @@ class Processes(HostFaults):
         # take it for a repetition, so the run would depend on the runs before it.
         parts_in_use.clear()
         enter = supervision.patches.enter_context
-        enter(recorded_log(lambda process, text: self._note_detail(process, process.name, "log", text)))
+        enter(recorded_log(lambda process, text: self._note_detail(process, process.name, text)))
         enter(watched_log_level(self._note_dropped_record))
         enter(watched_callers(self._calls))
         enter(watched_exits(self._note_exception))
@@ -202,7 +202,7 @@ class Processes(HostFaults):
         process = self._calling()
         process.endpoints[endpoint] = None  # The dict serves as an ordered set.
         name = endpoint.name if process is self._scenario else process.name  # This name appears in the trace.
-        note = partial(self._note_detail, process, name, "call")
+        note = partial(self._note_detail, process, name)
         report = partial(self._report, process, name)
         port = Port(endpoint.name, endpoint.address)
         return CallRecorder(port, self._calls, note, report, process, endpoint.expiries)
@@ -239,13 +239,15 @@ class Processes(HostFaults):
                     event = await events._mailbox.get()  # noqa: SLF001 - see above
                     self._note(process.name, _describe(event), "event", event.cause)
 
-    def _note_detail(self, process: Process, name: str, kind: EntryKind, what: str, cause: int = 0) -> None:
+    def _note_detail(
+        self, process: Process, name: str, what: str, step: CallStep | None = None, cause: int = 0
+    ) -> None:
         """Record a step of a call, or a log message. ``cause`` is the number of the call, and otherwise 0.
 
         The entry is in the trace that ``run`` returns only if the process is strict.
         """
         if not (self._is_ending or self._is_dropping):
-            self._recorder.detail(self._clocks.true_time(), name, what, kind, cause, is_shown=process.is_strict)
+            self._recorder.detail(self._clocks.true_time(), name, what, step, cause, is_shown=process.is_strict)
 
     def _note_dropped_record(self, level: int) -> None:
         if not self._is_ending:
@@ -286,7 +288,7 @@ class Processes(HostFaults):
         # A handler's exception stays among the steps of its call, in their order.
         moment = None if cause else self._first_seen(error)
         moment = moment or self._recorder.reserve(self._clocks.true_time())
-        self._recorder.note_earlier(moment, name, f"raises {text}, in {where}", "call" if cause else "log", cause)
+        self._recorder.note_exception(moment, name, f"raises {text}, in {where}", cause)
         self._notify()
         # In a strict process, every unexpected exception fails the run. In other processes, only assertions do.
         unexpected = [leaf for leaf in leaves_of(error) if not isinstance(leaf, run.allowed)]
@@ -419,7 +421,7 @@ class Processes(HostFaults):
                 if not is_clean_exit:
                     self._report(process, host.name, _as_failure(error, is_asyncio=host.is_asyncio), "its program")
             if not self._is_ending:
-                self._note(host.name, "exits")
+                self._note(host.name, "exits", fields=HostChange("exit"))
             return
 
     def _open_loop(self, cleanup_timeout: float = CLEANUP_TIMEOUT) -> AbstractAsyncContextManager[Any]:

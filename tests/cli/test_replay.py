@@ -19,6 +19,7 @@ import trio
 from click.testing import CliRunner
 from rich.console import Console
 
+from _traces import described
 from rpcnet._simulator.traces import timeline_drawing
 from rpcnet._simulator.traces.timeline import Flight, Selection, Timeline
 from rpcnet._simulator.traces.timeline_drawing import draw_timeline
@@ -115,8 +116,8 @@ def test_a_closed_pipe_causes_no_error_message(file: str) -> None:
 
 
 def test_gaps_are_shown_for_every_selection_of_nodes(tmp_path: Path) -> None:
-    gap = TraceEntry(1.0, "trace", "9 messages up to here are not kept", "gap")
-    Trace([gap, TraceEntry(2.0, "n0", "crashes")]).save(tmp_path / "a")
+    gap = described(1.0, "trace", "9 messages up to here are not kept", "gap")
+    Trace([gap, described(2.0, "n0", "crashes")]).save(tmp_path / "a")
     assert invoke(str(tmp_path / "a"), "--node", "n1").stdout.splitlines()[1:] == [str(gap)]
 
 
@@ -126,7 +127,7 @@ def test_an_empty_selection_is_reported(file: str) -> None:
 
 
 def test_control_characters_in_an_entry_are_escaped(tmp_path: Path) -> None:
-    Trace([TraceEntry(1.0, "n0", "a\nb\x1b[2J [red]")]).save(tmp_path / "a")
+    Trace([described(1.0, "n0", "a\nb\x1b[2J [red]")]).save(tmp_path / "a")
     heading, line = invoke(str(tmp_path / "a")).stdout.splitlines()
     assert heading.startswith("an unknown seed, 0 nodes")
     assert line.endswith("a\\nb\\x1b[2J [red]")
@@ -242,7 +243,7 @@ def test_every_message_is_drawn_once_as_an_arrow_or_crossed_out() -> None:
 
 
 def test_an_arrow_connects_sending_and_arrival() -> None:
-    entries = [message("sent", 0.0, 1), message("delivered", 5.0, 1), TraceEntry(10.0, "n1", "NodeLeft n0", "event")]
+    entries = [message("sent", 0.0, 1), message("delivered", 5.0, 1), described(10.0, "n1", "NodeLeft n0", "event")]
     picture = drawn(draw_timeline(Timeline(entries), nodes=["n0", "n1"]))
     [arrow] = arrows(picture)
     lifelines = [line for line in picture.iter(f"{SVG}line") if line.get("stroke") == "#9aa3ad"]
@@ -254,12 +255,12 @@ def test_an_arrow_connects_sending_and_arrival() -> None:
 
 def test_the_line_of_a_node_shows_its_state_even_if_the_picture_begins_later() -> None:
     entries = [
-        TraceEntry(1.0, "n0", "crashes"),
-        TraceEntry(2.0, "n1", "NodeFailed n0", "event"),
-        TraceEntry(3.0, "n0", "starts again"),
-        TraceEntry(4.0, "n0", "is paused"),
-        TraceEntry(5.0, "n0", "resumes"),
-        TraceEntry(6.0, "n1", "NodeJoined n0", "event"),
+        described(1.0, "n0", "crashes"),
+        described(2.0, "n1", "NodeFailed n0", "event"),
+        described(3.0, "n0", "starts again"),
+        described(4.0, "n0", "is paused"),
+        described(5.0, "n0", "resumes"),
+        described(6.0, "n1", "NodeJoined n0", "event"),
     ]
 
     def looks(start: float) -> list[str]:
@@ -310,7 +311,7 @@ def test_overlapping_messages_share_an_arrow_and_excess_arrows_are_left_out(
 
 def test_excess_nodes_and_faults_are_left_out() -> None:
     names = [f"n{number}" for number in range(100)]
-    entries = [TraceEntry(float(at), "n7", "clock is off") for at in range(50)]
+    entries = [described(float(at), "n7", "clock is off") for at in range(50)]
     words = texts(drawn(draw_timeline(Timeline(entries), nodes=names)))
     assert "the busiest 60 of 100 nodes" in words
     assert "n7" in words
@@ -318,7 +319,7 @@ def test_excess_nodes_and_faults_are_left_out() -> None:
 
 
 def test_overlapping_faults_share_a_mark() -> None:
-    entries = [TraceEntry(at / 1000, "n0", "clock is off") for at in range(5000)]
+    entries = [described(at / 1000, "n0", "clock is off") for at in range(5000)]
     picture = drawn(draw_timeline(Timeline(entries), nodes=["n0"]))
     marks = [title for tag in ("line", "path") for title in titles(picture, tag)]
     assert 500 < len(marks) < 1200
@@ -328,7 +329,7 @@ def test_overlapping_faults_share_a_mark() -> None:
 
 @pytest.mark.slow
 def test_many_simultaneous_faults_are_listed_in_part() -> None:
-    entries = [TraceEntry(1.0, f"n{number}", "crashes") for number in range(5000)]
+    entries = [described(1.0, f"n{number}", "crashes") for number in range(5000)]
     assert len(draw_timeline(Timeline(entries))) < 40_000
 
 
@@ -340,7 +341,7 @@ def test_the_heading_counts_lost_messages_that_are_left_out(monkeypatch: pytest.
 
 
 def test_invalid_characters_do_not_break_a_picture() -> None:
-    entries = [TraceEntry(1.0, "a\x00b", "\ud800 <&> \ufffe", "event"), TraceEntry(1.0, "a\x00b", "crashes\x1b")]
+    entries = [described(1.0, "a\x00b", "\ud800 <&> \ufffe", "event"), described(1.0, "a\x00b", "crashes\x1b")]
     picture = draw_timeline(Timeline(entries), nodes=["\x08"], title="\x1b[2J")
     assert "a\ufffdb" in texts(drawn(picture))
     assert picture.encode()
@@ -348,7 +349,7 @@ def test_invalid_characters_do_not_break_a_picture() -> None:
 
 @pytest.mark.parametrize("moments", [(0.0, 1e12), (1e12 - 0.5, 1e12), (1e12,), (0.0, 1e-9), (0.0,)])
 def test_every_time_span_has_ticks(moments: tuple[float, ...]) -> None:
-    timeline = Timeline([TraceEntry(at, "n0", "crashes") for at in moments], selection=Selection(start=min(moments)))
+    timeline = Timeline([described(at, "n0", "crashes") for at in moments], selection=Selection(start=min(moments)))
     words = texts(drawn(draw_timeline(timeline, nodes=["n0"])))
     below = words[words.index("n0") + 1 : words.index("seconds")]
     assert 1 <= len([word for word in below if float(word) >= 0]) <= 19

@@ -14,26 +14,27 @@ import pytest
 import trio
 
 import rpcnet
+from _traces import described
 from rpcnet._simulator.traces.spans import call_spans, cuts
 from rpcnet._simulator.traces.timeline import Timeline
 from rpcnet._simulator.traces.timeline_drawing import draw_timeline
-from rpcnet.testing import FaultSchedule, Partition, SimulatedCluster, TraceEntry, run
+from rpcnet.testing import FaultSchedule, Partition, SimulatedCluster, run
 from rpcnet.testing.strategies import fault_schedules
 
 RETRIED = [
-    TraceEntry(1.0, "a", "calls Shop.order(0), attempt 1 at b", "call", 1),
-    TraceEntry(1.1, "b", "serves Shop.order(0)", "call", 1),
-    TraceEntry(2.0, "b", "crashes"),
-    TraceEntry(3.0, "a", "fails Shop.order(0): Unavailable", "call", 1),
-    TraceEntry(3.1, "a", "calls Shop.order(0), attempt 2 at c", "call", 1),
-    TraceEntry(3.2, "c", "serves Shop.order(0)", "call", 1),
-    TraceEntry(3.3, "c", "returns None from Shop.order(0)", "call", 1),
-    TraceEntry(3.4, "a", "gets the result of Shop.order(0)", "call", 1),
+    described(1.0, "a", "calls Shop.order(0), attempt 1 at b", "call", 1),
+    described(1.1, "b", "serves Shop.order(0)", "call", 1),
+    described(2.0, "b", "crashes"),
+    described(3.0, "a", "fails Shop.order(0): Unavailable", "call", 1),
+    described(3.1, "a", "calls Shop.order(0), attempt 2 at c", "call", 1),
+    described(3.2, "c", "serves Shop.order(0)", "call", 1),
+    described(3.3, "c", "returns None from Shop.order(0)", "call", 1),
+    described(3.4, "a", "gets the result of Shop.order(0)", "call", 1),
 ]
 CUTS = [
-    TraceEntry(4.0, "network", "partition ['a'] | ['b', 'c']"),
-    TraceEntry(6.0, "network", "repair all -> a"),
-    TraceEntry(8.0, "network", "repair"),
+    described(4.0, "network", "partition ['a'] | ['b', 'c']"),
+    described(6.0, "network", "repair all -> a"),
+    described(8.0, "network", "repair"),
 ]
 
 

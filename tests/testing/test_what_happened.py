@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
+import json
 import logging
 import re
 from collections.abc import AsyncIterator
@@ -15,6 +17,7 @@ import pytest
 import trio
 
 import rpcnet
+from _traces import described
 from rpcnet import testing
 from rpcnet._simulator.traces.faults import FaultsInEffect, hosts_in
 from rpcnet._simulator.traces.summary import MAX_LINES, summary
@@ -28,7 +31,6 @@ from rpcnet.testing import (
     Pause,
     SimulatedCluster,
     Trace,
-    TraceEntry,
     random_schedule,
     run,
 )
@@ -47,7 +49,7 @@ def call(at: float, text: str, result: str = "None", *, caller="a", server="b", 
         if late_by
         else (at + takes, caller, f"gets the result of {text}"),
     ]
-    return [TraceEntry(*step, "call", number) for step in steps]
+    return [described(*step, "call", number) for step in steps]
 
 
 def heartbeats(seconds: int, *, differ: bool = False) -> list:
@@ -61,7 +63,7 @@ def lines_of(message: str, *parts: list, **options) -> list[str]:
 
 
 def test_rare_calls_around_a_restart_are_shown_among_many_heartbeats() -> None:
-    restart = [TraceEntry(2.0, "b", "crashes"), TraceEntry(2.0, "b", "starts again")]
+    restart = [described(2.0, "b", "crashes"), described(2.0, "b", "starts again")]
     votes = [call(1, "Peer.vote('a')", "True"), call(3, "Peer.vote('c')", "True", caller="c")]
     lines = lines_of("two leaders", restart, *votes, *heartbeats(60, differ=True), parameters={"Peer.vote": ["who"]})
     assert lines[:7] == [
@@ -77,7 +79,7 @@ def test_rare_calls_around_a_restart_are_shown_among_many_heartbeats() -> None:
 
 
 def test_equal_calls_are_folded_until_something_new_happens_to_their_server() -> None:
-    lines = lines_of("wrong", *heartbeats(3), call(0.95, "Peer.put()"), [TraceEntry(1.95, "b", "is paused")])
+    lines = lines_of("wrong", *heartbeats(3), call(0.95, "Peer.put()"), [described(1.95, "b", "is paused")])
     assert lines[4:] == [
         "0.0000 b serves Peer.beat() for a -> None; 10 times until 0.9000",
         "0.9500 b serves Peer.put() for a -> None",
@@ -131,11 +133,11 @@ def test_the_last_of_many_equal_answers_with_an_id_has_its_own_line_and_is_not_c
 
 def test_a_call_that_was_served_twice_is_shown_step_by_step_without_any_clue() -> None:
     retried = [
-        TraceEntry(1.0, "a", "calls Peer.beat(0), attempt 1 at b", "call", 10**6),
-        TraceEntry(1.1, "b", "serves Peer.beat(0)", "call", 10**6),
-        TraceEntry(3.0, "a", "fails Peer.beat(0): Unavailable", "call", 10**6),
-        TraceEntry(3.1, "a", "calls Peer.beat(0), attempt 2 at c", "call", 10**6),
-        TraceEntry(3.2, "c", "serves Peer.beat(0)", "call", 10**6),
+        described(1.0, "a", "calls Peer.beat(0), attempt 1 at b", "call", 10**6),
+        described(1.1, "b", "serves Peer.beat(0)", "call", 10**6),
+        described(3.0, "a", "fails Peer.beat(0): Unavailable", "call", 10**6),
+        described(3.1, "a", "calls Peer.beat(0), attempt 2 at c", "call", 10**6),
+        described(3.2, "c", "serves Peer.beat(0)", "call", 10**6),
     ]
     lines = lines_of("wrong", retried, *heartbeats(60, differ=True))
     assert [line for line in lines if "beat(0)" in line] == [f"{e.at:.4f} {e.node} {e.what}" for e in retried]
@@ -152,8 +154,8 @@ def test_lost_answers_and_handlers_that_overlap_are_pointed_out() -> None:
 
 def test_simultaneous_faults_share_a_line() -> None:
     latency = "Latency(median=0.3, spread=0.2, shape='uniform')"
-    links = [TraceEntry(1, "network", f"latency {link} is {latency}") for link in ("a -> b", "b -> a")]
-    crashes = [TraceEntry(2, node, "crashes") for node in "ab"]
+    links = [described(1, "network", f"latency {link} is {latency}") for link in ("a -> b", "b -> a")]
+    crashes = [described(2, node, "crashes") for node in "ab"]
     assert lines_of("wrong", links, crashes)[1:] == [
         "1.0000 network latency between a, b is 0.3 s",
         "2.0000 cluster a crashes; b crashes",
@@ -161,7 +163,7 @@ def test_simultaneous_faults_share_a_line() -> None:
 
 
 def test_a_trace_that_has_lost_its_beginning_is_summarized() -> None:
-    gap = [TraceEntry(0, "trace", "2 calls and lines of the log up to here are not kept", "gap")]
+    gap = [described(0, "trace", "2 calls and lines of the log up to here are not kept", "gap")]
     lines = lines_of("order-1", gap, call(1, "Shop.order('order-1')")[2:], call(2, "Shop.order('order-1')")[1:])
     assert "* 2.0000 b serves Shop.order('order-1')" in lines
 
@@ -208,7 +210,7 @@ def test_a_small_number_only_gets_a_star_where_it_has_the_same_name(message: str
     texts = ["vote('a, b', [1, 3], 3)", "store({'term': 3})", "ship(3)", "get('3')", "wait(3, 1)"]
     stories = [call(1, f"Peer.{text}") for text in texts]
     stories.append(call(1, "Peer.count()", "3"))
-    stories += [[TraceEntry(1, "a", text, "log")] for text in ("INFO wins term 3", "INFO has 3 peers")]
+    stories += [[described(1, "a", text, "log")] for text in ("INFO wins term 3", "INFO has 3 peers")]
     reports = [lines_of(message, story, parameters=parameters) for story in stories]
     with_stars = [report for report in reports if any(line.startswith("*") for line in report)]
     assert len(with_stars) == len(starred)
@@ -217,24 +219,24 @@ def test_a_small_number_only_gets_a_star_where_it_has_the_same_name(message: str
 
 
 def bounces(node: str, times: range) -> list:
-    return [TraceEntry(at + 0.5, node, what) for at in times for what in ("crashes", "starts again")]
+    return [described(at + 0.5, node, what) for at in times for what in ("crashes", "starts again")]
 
 
 def test_the_crash_of_a_server_after_its_last_call_with_the_clue_is_shown() -> None:
-    faults = [bounces("bystander", range(40)), [TraceEntry(at + 0.7, "b", "resumes") for at in range(20)]]
+    faults = [bounces("bystander", range(40)), [described(at + 0.7, "b", "resumes") for at in range(20)]]
     lines = lines_of("job-1 is lost", call(8, "Queue.add('job-1')"), *faults, bounces("b", range(30, 31)))
     assert "30.5000 cluster bystander crashes; bystander starts again; b crashes; b starts again" in lines
 
 
 def test_omitted_faults_are_counted_with_what_is_in_effect_after_them() -> None:
-    noise = [TraceEntry(at / 100, "network", f"loss a -> b is {at / 100}") for at in range(1, 50)]
+    noise = [described(at / 100, "network", f"loss a -> b is {at / 100}") for at in range(1, 50)]
     faults = [
-        TraceEntry(0.001, "network", "partition ['a'] | ['b', 'c']"),
-        TraceEntry(0.002, "network", "repair all -> b"),
-        TraceEntry(0.003, "network", "hold c -> b"),
-        *(TraceEntry(0.004, node, "is paused") for node in "cd"),
-        TraceEntry(0.005, "d", "crashes"),
-        TraceEntry(50, "network", "repair"),
+        described(0.001, "network", "partition ['a'] | ['b', 'c']"),
+        described(0.002, "network", "repair all -> b"),
+        described(0.003, "network", "hold c -> b"),
+        *(described(0.004, node, "is paused") for node in "cd"),
+        described(0.005, "d", "crashes"),
+        described(50, "network", "repair"),
     ]
     lines = lines_of("job-1 is lost", call(1, "Queue.add('job-1')"), noise, faults)
     assert lines[3] == "... 51 faults are not shown; now down: d; paused: c; cut: a <-> c, b -> a; held: c -> b"
@@ -243,14 +245,14 @@ def test_omitted_faults_are_counted_with_what_is_in_effect_after_them() -> None:
 
 
 def test_no_fault_is_said_to_be_in_effect_if_the_trace_has_lost_faults() -> None:
-    gap = [TraceEntry(0, "trace", "2 events and faults up to here are not kept", "gap")]
+    gap = [described(0, "trace", "2 events and faults up to here are not kept", "gap")]
     lines = lines_of("job-1 is lost", gap, bounces("c", range(6)), call(9, "Queue.add('job-1')"))
     assert lines[3] == "... 4 faults are not shown"
 
 
 def test_an_event_loses_its_details_but_a_similar_line_of_the_log_does_not() -> None:
-    event = TraceEntry(1, "a", "NodeFailed b boot=1 inc=0 failed", "event")
-    log = TraceEntry(2, "a", "INFO sees boot=1 inc=0 failed", "log")
+    event = described(1, "a", "NodeFailed b boot=1 inc=0 failed", "event")
+    log = described(2, "a", "INFO sees boot=1 inc=0 failed", "log")
     assert lines_of("wrong", [event, log])[1:] == ["1.0000 a NodeFailed b", f"2.0000 a {log.what}"]
 
 
@@ -500,3 +502,44 @@ def test_a_crashed_process_gets_no_entries_when_its_connections_are_freed() -> N
     trace = run(scenario)
     assert any(entry.what == "serves Feed.wait()" for entry in trace)
     assert [entry.what for entry in trace if entry.node == "client"][-1] == "crashes"
+
+
+@rpcnet.service
+class Shelf:
+    @rpcnet.rpc(idempotent=True)
+    async def take(self, item: str) -> str:
+        await trio.sleep(0.3)
+        if item == "gone":
+            raise rpcnet.NotFound("sold out: (all of it)")
+        return f"{item} from Shelf"
+
+
+@pytest.mark.slow
+def test_a_file_of_each_version_gives_the_fields_that_the_run_has_recorded(tmp_path) -> None:
+    async def take_all(node: rpcnet.Node) -> None:
+        for item in itertools.cycle(["tea, at noon", "gone"]):
+            with trio.move_on_after(0.5), contextlib.suppress(rpcnet.RpcNetError):
+                await node.stub(Shelf, wait_for_worker=1).take(item)
+            await trio.sleep(0.1)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        first, second, caller = await cluster.start(3, services=lambda name: [] if name == "n2" else [Shelf()])
+        await cluster.converged()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(take_all, caller.node)
+            cluster.set_loss(first, second, 0.25)
+            faults = [Partition(1, (1, 1), 1), Pause(3, 1, 1), Bounce(5, 0)]
+            await cluster.play(FaultSchedule(2, faults))
+            await trio.sleep(3)
+            nursery.cancel_scope.cancel()
+
+    trace = run(scenario, strict=True)
+    recorded = [entry.fields for entry in trace]
+    assert {type(fields).__name__ for fields in recorded} == {"HostChange", "LinkChange", "CallStep", "NoneType"}
+    trace.save(path := tmp_path / "trace.jsonl")
+    assert [entry.fields for entry in Trace.load(path)] == recorded
+
+    header, *entries = map(json.loads, path.read_text().splitlines())
+    lines = [header | {"version": 1}, *({key: entry[key] for key in entry if key != "fields"} for entry in entries)]
+    path.write_text("\n".join(map(json.dumps, lines)))
+    assert [entry.fields for entry in Trace.load(path)] == recorded

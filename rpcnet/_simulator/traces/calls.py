@@ -1,8 +1,6 @@
 """Joins the entries of each call, so that the report of a failure (``summary.py``) can show a call in one line.
 
-The entries of a call are its *steps*, and are recognized by their first word. The caller "calls", or "finds" no worker,
-and then "gets" a result or "fails". The server "serves", and then "returns" a result, "answers" with an error, or
-"cancels" the handler. A periodic method "runs" instead of being served, and "raises" reports an exception.
+The entries of a call are its *steps*; ``CallStep`` lists their actions.
 
 These steps::
 
@@ -18,18 +16,16 @@ become one line, at the time of the handler::
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Collection, Container, Hashable, Iterable, Sequence
 from functools import cached_property
 
 import attrs
 
-from .faults import ENDS_OF_PROCESS
-from .trace import TraceEntry
+from .faults import ends_process
+from .fields import CallStep
+from .trace import TraceEntry, call_step, step_action
 
-_CALL = re.compile(r"([\w.-]+)\((.*)\)(?:, attempt \d+)?(?: at (\S+))?$")
-"""The method, the arguments and the destination in the first step of a call."""
 _NOTABLE_SECONDS = 0.05
 """A line mentions the time on the way, or in the handler, if it is at least this long."""
 _RARE = 0.25
@@ -51,14 +47,18 @@ class TracedCall:
     overlaps: TracedCall | None = None
     """A call of the same method whose handler was still running on the same node when this handler started."""
 
-    def indices(self, *words: str) -> list[int]:
-        """Return the indices of the steps that begin with one of these words."""
-        return [index for index, step in self.steps.items() if step.word in words]
+    def indices(self, *actions: str) -> list[int]:
+        """Return the indices of the steps that have one of these actions."""
+        return [index for index, step in self.steps.items() if step_action(step) in actions]
 
-    def step(self, *words: str) -> TraceEntry | None:
-        """Return the last step that begins with one of these words."""
-        indices = self.indices(*words)
+    def step(self, *actions: str) -> TraceEntry | None:
+        """Return the last step that has one of these actions."""
+        indices = self.indices(*actions)
         return self.steps[indices[-1]] if indices else None
+
+    def _fields(self, *actions: str) -> list[CallStep]:
+        """Return the fields of the steps that have one of these actions."""
+        return [step for step in map(call_step, self.steps.values()) if step is not None and step.action in actions]
 
     @property
     def values(self) -> str:
@@ -97,12 +97,12 @@ class TracedCall:
     def caller(self) -> str:
         """The node that made the call; empty for a periodic method."""
         first = self.steps[self.sent]
-        return first.node if first.word in ("calls", "finds") else ""
+        return first.node if step_action(first) in ("calls", "finds") else ""
 
     @property
     def fits_one_line(self) -> bool:
         """Whether the call has at most one handler, and no attempt on another node."""
-        destinations = {self.steps[index].what.rpartition(" ")[2] for index in self.indices("calls")}
+        destinations = {step.peer for step in self._fields("calls")}
         return len(self.starts) <= 1 and len(destinations) <= 1
 
     @cached_property
@@ -110,27 +110,22 @@ class TracedCall:
         """How the handler has ended: with its result, with an error, or not at all. Empty without a handler."""
         if not self.starts:
             return ""
-        text = f"{self.method}({self.arguments})"
-        end = self.step("returns", "answers", "cancels")
-        if end is None:
+        ends = self._fields("returns", "answers", "cancels")
+        if not ends:
             return UNFINISHED
-        if end.word == "returns":
-            return end.what.removeprefix("returns ").removesuffix(f" from {text}")
-        return "cancelled" if end.word == "cancels" else end.what.removeprefix(f"answers {text} with ")
+        return "cancelled" if ends[-1].action == "cancels" else ends[-1].outcome
 
     @cached_property
     def failure(self) -> str:
         """The class of the error that the caller has got in the end; empty if there is none."""
-        end = self.step("fails", "gets")
-        if end is None or end.word == "gets":
-            return ""
-        return end.what.removeprefix(f"fails {self.method}({self.arguments}): ").partition(":")[0]
+        ends = self._fields("fails", "gets")
+        return ends[-1].outcome.partition(":")[0] if ends else ""
 
     @property
     def is_late(self) -> bool:
         """Whether a handler started after the caller had given its attempt up."""
         ends = self.indices("calls", "fails")
-        return bool(self.starts and ends) and self.steps[ends[-1]].word == "fails" and ends[-1] < self.starts[-1]
+        return bool(self.starts and ends) and ends[-1] in self.indices("fails") and ends[-1] < self.starts[-1]
 
     def remarks(self, shown: Container[int]) -> list[str]:
         """Return what the line of the call says besides its arguments and its outcome.
@@ -166,9 +161,10 @@ class TracedCall:
 
 def is_cancellation(entry: TraceEntry) -> bool:
     """Return whether an entry says that a caller has given a call up, or that a handler was cancelled."""
-    if entry.kind != "call":
+    step = call_step(entry)
+    if step is None:
         return False
-    return entry.word == "cancels" or entry.what.endswith(": CallCancelled: the caller gave up")
+    return step.action == "cancels" or (step.action == "fails" and step.outcome == "CallCancelled: the caller gave up")
 
 
 def traced_calls(entries: Sequence[TraceEntry]) -> list[TracedCall]:
@@ -176,25 +172,24 @@ def traced_calls(entries: Sequence[TraceEntry]) -> list[TracedCall]:
     calls: dict[int, TracedCall] = {}
     running: dict[str, dict[TracedCall, None]] = {}  # The calls whose handlers run, by node.
     for index, entry in enumerate(entries):
-        if entry.kind == "fault" and entry.what in ENDS_OF_PROCESS:
+        if ends_process(entry):
             running.pop(entry.node, None)
-        if entry.kind != "call":
+        step = call_step(entry)
+        if step is None:
             continue
-        word = entry.word
         call = calls.get(entry.cause)
         if call is None:
-            found = _CALL.search(entry.what) if word in ("calls", "finds", "serves", "runs") else None
-            if found is None:
+            if not step.method:
                 continue  # The trace has discarded the beginning of this call.
-            call = calls[entry.cause] = TracedCall(found[1], found[2], found[3] or "")
+            call = calls[entry.cause] = TracedCall(step.method, step.arguments, step.peer)
         call.steps[index] = entry
         handlers = running.setdefault(entry.node, {})
-        if word == "serves":
+        if step.action == "serves":
             latest = next(reversed(handlers), None)
             if latest is not None and latest is not call and latest.method == call.method:
                 call.overlaps = latest
             handlers[call] = None
-        elif word in ("returns", "answers", "cancels"):
+        elif step.action in ("returns", "answers", "cancels"):
             handlers.pop(call, None)
     _forget_usual_overlaps(calls.values())
     return sorted(calls.values(), key=lambda call: call.index)

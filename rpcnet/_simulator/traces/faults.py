@@ -1,81 +1,18 @@
-"""Reads the faults of a trace: which links an entry changes, and which faults are in effect after some entries.
-
-An entry has fields for its kind and its node, and the first word of its description is the operation. But the file
-format has the hosts of a link only in that description. This is the only file that takes such a description apart.
-``rpcnet.testing`` writes these forms, in which "all" stands for every host::
-
-    partition ['a'] | ['b', 'c']
-    repair a, b -> all
-    loss a <-> b is 0.3
-    repair
-"""
+"""Reads the faults of a trace: which faults are in effect after some entries, and which are simultaneous."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterable, Sequence
-from itertools import product
-from typing import TypeAlias
 
 import attrs
 
-from .trace import TraceEntry
-
-Link: TypeAlias = tuple[str, str]
-"""The names of a source and a destination."""
-
-ENDS_OF_PROCESS = ("crashes", "is killed", "exits")
-_ALL = "all"
-_CHANGE = re.compile(r"\w+ (?P<sources>.*?) (?P<sign>\||<->|->) (?P<destinations>.*?)(?: is (?P<value>.*))?")
-_NAME = re.compile(r"[^\s,'\[\]]+")
-"""The name of a node in a list such as ``['n0', 'n1']`` or ``n0, n1``."""
+from .fields import Link, LinkChange
+from .trace import TraceEntry, host_action, link_change
 
 
-@attrs.frozen
-class LinkChange:
-    """A fault of the links between two groups of hosts."""
-
-    operation: str
-    """For example ``"partition"``, ``"repair"`` or ``"loss"``."""
-    sources: tuple[str, ...]
-    destinations: tuple[str, ...]
-    is_one_way: bool
-    value: str = ""
-    """The new value of a setting such as the loss; empty for other operations."""
-
-    @classmethod
-    def of(cls, entry: TraceEntry) -> LinkChange | None:
-        """Return the change that an entry describes; None for any other entry."""
-        if entry.kind != "fault" or entry.node != "network":
-            return None
-        if entry.what == "repair":
-            return cls("repair", (_ALL,), (_ALL,), is_one_way=False)
-        found = _CHANGE.fullmatch(entry.what)
-        if found is None:
-            return None
-        sources = tuple(_NAME.findall(found["sources"]))
-        destinations = tuple(_NAME.findall(found["destinations"]))
-        return cls(entry.word, sources, destinations, is_one_way=found["sign"] == "->", value=found["value"] or "")
-
-    @property
-    def named_hosts(self) -> set[str]:
-        return {*self.sources, *self.destinations} - {_ALL}
-
-    @property
-    def sole_link(self) -> Link | None:
-        """The link, if the change names one source and one destination, and only affects that direction."""
-        if self.is_one_way and len(self.sources) == len(self.destinations) == 1:
-            return self.sources[0], self.destinations[0]
-        return None
-
-    def links(self, all_hosts: Collection[str]) -> set[Link]:
-        """Return the links that the change affects."""
-        sources = all_hosts if _ALL in self.sources else self.sources
-        destinations = all_hosts if _ALL in self.destinations else self.destinations
-        links = set(product(sources, destinations))
-        if not self.is_one_way:
-            links.update(product(destinations, sources))
-        return {(source, destination) for source, destination in links if source != destination}
+def ends_process(entry: TraceEntry) -> bool:
+    """Return whether an entry says that the process of its host has ended, and with it all handlers."""
+    return host_action(entry) in ("crash", "exit")
 
 
 @attrs.define(eq=False)
@@ -90,17 +27,18 @@ class FaultsInEffect:
 
     def apply(self, fault: TraceEntry) -> None:
         """Take the next fault of a trace into account."""
-        if (change := LinkChange.of(fault)) is not None:
+        if (change := link_change(fault)) is not None:
             self._change_links(change)
-        elif fault.what in (*ENDS_OF_PROCESS, "leaves", "reaches no seed and ends"):
-            self.down.add(fault.node)
-            self.paused.discard(fault.node)
-        elif fault.word == "starts":
-            self.down.discard(fault.node)
-        elif fault.what == "is paused":
-            self.paused.add(fault.node)
-        elif fault.word == "resumes":
-            self.paused.discard(fault.node)
+        match host_action(fault):
+            case "crash" | "exit" | "leave":
+                self.down.add(fault.node)
+                self.paused.discard(fault.node)
+            case "start":
+                self.down.discard(fault.node)
+            case "pause":
+                self.paused.add(fault.node)
+            case "resume":
+                self.paused.discard(fault.node)
 
     def _change_links(self, change: LinkChange) -> None:
         links = change.links(self._all_hosts)
@@ -120,7 +58,7 @@ def hosts_in(entries: Iterable[TraceEntry]) -> set[str]:
     hosts = set()
     for entry in entries:
         hosts.add(entry.node)
-        if (change := LinkChange.of(entry)) is not None:
+        if (change := link_change(entry)) is not None:
             hosts |= change.named_hosts
     return hosts - {"network", "cluster", "trace", "scenario"}
 

@@ -35,6 +35,7 @@ from typing import Any, NamedTuple
 from rpcnet._net.addresses import Address, format_address
 from rpcnet._net.security.sealing import SEALED_TYPES
 
+from .fields import CallStep, Fields
 from .trace import EntryKind, Message, Trace, TraceEntry
 
 MAX_ENTRIES = 100_000
@@ -44,8 +45,8 @@ _MAX_SCHEDULES = 4
 _DETAILS = "calls and lines of the log"
 """The name of the details in the text of a gap."""
 
-_NoteRecord = tuple[int, float, str, str, EntryKind, int]
-"""A note or a detail: its sequence number, followed by the first fields of ``TraceEntry``."""
+_NoteRecord = tuple[int, float, str, str, EntryKind, int, Fields | None]
+"""A note or a detail: its sequence number, followed by the attributes of ``TraceEntry`` except the message."""
 _MessageRecord = tuple[int, float, str, Address, Address, int, str, str, int]
 """A message: sequence number, time, fate, source, destination, size, purpose, reason, and number of the datagram."""
 
@@ -145,10 +146,19 @@ class Recorder:
         self.keeps_messages = True
         self._shows_after = min(self._shows_after, self._count)
 
-    def note(self, at: float, node: str, what: str, kind: EntryKind = "fault", cause: int = 0) -> None:
+    def note(
+        self,
+        at: float,
+        node: str,
+        what: str,
+        kind: EntryKind = "fault",
+        cause: int = 0,
+        *,
+        fields: Fields | None = None,
+    ) -> None:
         """Record an event or a fault."""
         self._count += 1
-        self._notes.append((self._count, at, node, what, kind, cause))
+        self._notes.append((self._count, at, node, what, kind, cause, fields))
         if len(self._notes) > self._max:
             self._drop("events and faults", self._notes)
 
@@ -157,20 +167,24 @@ class Recorder:
         self._count += 1
         return Moment(self._count, at)
 
-    def note_earlier(self, moment: Moment, node: str, what: str, kind: EntryKind, cause: int) -> None:
-        """Record a note at a place from :meth:`reserve`."""
-        insort(self._notes, (*moment, node, what, kind, cause), key=lambda record: record[0])
+    def note_exception(self, moment: Moment, node: str, what: str, step_of: int) -> None:
+        """Record an exception at a place from :meth:`reserve`. ``step_of`` is the number of its call, or 0."""
+        record: _NoteRecord = (*moment, node, what, "log", 0, None)
+        if step_of:
+            record = (*moment, node, what, "call", step_of, CallStep("raises"))
+        insort(self._notes, record, key=lambda note: note[0])
         self._cached_trace = None
         if len(self._notes) > self._max:
             self._drop("events and faults", self._notes)
 
-    def detail(self, at: float, node: str, what: str, kind: EntryKind, cause: int, *, is_shown: bool) -> None:
-        """Record a step of a call or a line of the log.
+    def detail(self, at: float, node: str, what: str, step: CallStep | None, cause: int, *, is_shown: bool) -> None:
+        """Record a step of a call or, without ``step``, a line of the log.
 
         A detail gets no sequence number of its own, but shares that of the record before it. So details that differ
         between two runs do not shift the numbers of the records that are compared.
         """
-        self._details.append(((self._count, at, node, what, kind, cause), is_shown))
+        kind: EntryKind = "log" if step is None else "call"
+        self._details.append(((self._count, at, node, what, kind, cause, step), is_shown))
         if is_shown:
             self._cached_trace = None  # `trace` notices new records by `_count`, which a detail does not change.
             if kind == "call":
@@ -272,8 +286,8 @@ class Recorder:
 
 
 def _entry_of_note(record: _NoteRecord) -> tuple[int, TraceEntry]:
-    sequence, at, node, what, kind, cause = record
-    return sequence, TraceEntry(at, node, what, kind, cause)
+    sequence, at, node, what, kind, cause, fields = record
+    return sequence, TraceEntry(at, node, what, kind, cause, fields=fields)
 
 
 def _entry_of_message(record: _MessageRecord, names: dict[Address, str]) -> tuple[int, TraceEntry]:

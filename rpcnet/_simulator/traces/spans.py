@@ -1,7 +1,7 @@
 """Reconstructs periods from the entries of a trace, which are only moments. ``timeline_drawing.py`` draws them as bars.
 
-The periods are the attempts of calls, the runs of handlers, and partitions. They are recognized by the first word of an
-entry's text, which ``rpcnet.testing`` writes. All entries of one call have the same number in ``cause``.
+The periods are the attempts of calls, the runs of handlers, and partitions. They are recognized by the fields of the
+entries. All entries of one call have the same number in ``cause``.
 
 * An *attempt* is one try of a call, at the caller. It begins with "calls", and ends with "gets" (a result) or "fails".
 * A *handler* runs at the server. It begins with "serves", or with "runs" for a periodic method, which has no caller. It
@@ -20,10 +20,11 @@ from itertools import chain
 import attrs
 
 from .faults import FaultsInEffect
-from .trace import TraceEntry
+from .fields import LinkChange
+from .trace import TraceEntry, host_action, link_change, step_action
 
 _OUTCOMES = {"gets": "result", "returns": "result", "fails": "error", "answers": "error", "cancels": "error"}
-"""The outcome of a span, by the first word of the entry that ends it."""
+"""The outcome of a span, by the action of the step that ends it."""
 
 
 @attrs.define(eq=False)
@@ -39,12 +40,12 @@ class CallSpan:
 
     @property
     def is_handler(self) -> bool:
-        return self.entries[0].word != "calls"
+        return step_action(self.entries[0]) != "calls"
 
     @property
     def outcome(self) -> str:
         """``"result"``, ``"error"`` or ``"unfinished"``."""
-        return _OUTCOMES.get(self.entries[-1].word, "unfinished")
+        return _OUTCOMES.get(step_action(self.entries[-1]), "unfinished")
 
     @property
     def end(self) -> float:
@@ -62,13 +63,14 @@ def call_spans(entries: Iterable[TraceEntry]) -> list[CallSpan]:
     first_handlers: dict[int, CallSpan] = {}
     for entry in entries:
         open_here = open_spans.setdefault(entry.node, {})
-        is_of_attempt = entry.word in ("calls", "gets", "fails")
+        action = step_action(entry)
+        is_of_attempt = action in ("calls", "gets", "fails")
         key = (entry.cause, is_of_attempt)
-        if entry.kind == "fault" and entry.what in ("crashes", "is killed"):
+        if host_action(entry) == "crash":
             # The node has died, which ends all its spans.
             for span in chain.from_iterable(open_spans.pop(entry.node).values()):
                 span.entries.append(entry)
-        elif entry.kind == "call" and entry.word in ("calls", "serves", "runs"):
+        elif action in ("calls", "serves", "runs"):
             # A span begins.
             span = CallSpan([entry])
             spans.append(span)
@@ -80,7 +82,7 @@ def call_spans(entries: Iterable[TraceEntry]) -> list[CallSpan]:
                     first.is_repeated = span.is_repeated = True
             else:
                 latest_attempts[entry.cause] = entry
-        elif entry.kind == "call" and entry.word in _OUTCOMES and open_here.get(key):
+        elif action in _OUTCOMES and open_here.get(key):
             # A span ends. If the call has several open spans here, the entry does not say which, so take the oldest.
             oldest = open_here[key].pop(0)
             oldest.entries.append(entry)
@@ -91,9 +93,11 @@ def cuts(faults: Iterable[TraceEntry], nodes: list[str]) -> Iterator[tuple[float
     """Yield each period in which a node cannot reach some other nodes, as (start, end, node, the other nodes)."""
     in_effect = FaultsInEffect(nodes)
     since = 0.0  # The time of the latest change of the cuts.
-    final_repair = TraceEntry(math.inf, "network", "repair")  # This ends the partitions that were never repaired.
+    # This ends the partitions that were never repaired.
+    final_repair = TraceEntry(math.inf, "network", "repair", fields=LinkChange("repair"))
     for fault in (*faults, final_repair):
-        if fault.node != "network" or fault.word not in ("partition", "repair"):
+        change = link_change(fault)
+        if change is None or change.operation not in ("partition", "repair"):
             continue
         # Yield the period that ends with this fault, and then apply the fault.
         if fault.at > since:

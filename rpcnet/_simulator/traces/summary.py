@@ -24,10 +24,10 @@ from typing import TypeAlias, TypeVar
 
 from .calls import UNFINISHED, TracedCall, folded, is_cancellation, traced_calls
 from .clues import Clues, contains, is_id
-from .faults import ENDS_OF_PROCESS, FaultsInEffect, hosts_in, simultaneous_faults
+from .faults import FaultsInEffect, ends_process, hosts_in, simultaneous_faults
 from .summary_lines import call_line, entry_line, fault_line, method_lines, omission_line
 from .timeline_drawing import grouped
-from .trace import TraceEntry
+from .trace import TraceEntry, step_action
 
 T = TypeVar("T")
 Line: TypeAlias = Callable[[], str]
@@ -265,13 +265,13 @@ class _Story:
         """
         first_served: dict[str, int] = {}
         for index in sorted(self.with_clues):
-            if self._entries[index].kind == "call" and self._entries[index].word in ("serves", "runs"):
+            if step_action(self._entries[index]) in ("serves", "runs"):
                 first_served.setdefault(self._entries[index].node, index)
         ends = []
         other_faults = []
         for index in sorted(self._faults, key=self._distance):
             hits = [fault for fault in self._faults[index] if first_served.get(fault.node, index) < index]
-            if any(fault.what in ENDS_OF_PROCESS for fault in hits):
+            if any(map(ends_process, hits)):
                 ends.append(index)
             elif hits:
                 other_faults.append(index)

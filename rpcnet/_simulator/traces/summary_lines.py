@@ -11,8 +11,9 @@ import attrs
 
 from .calls import TracedCall
 from .clues import WORD, is_id
-from .faults import FaultsInEffect, Link, LinkChange
-from .trace import TraceEntry
+from .faults import FaultsInEffect
+from .fields import Link
+from .trace import TraceEntry, link_change, step_action
 
 _MAX_ENTRY = 200
 _MAX_ARGUMENTS = 150
@@ -38,7 +39,7 @@ def call_line(call: TracedCall, clues: Collection[str], shown: Container[int]) -
     text = f"{call.method}({_shortened(call.arguments, _MAX_ARGUMENTS, clues)})"
     if call.starts:
         caller = f" for {call.caller}" if call.caller else ""
-        text = f"{entry.word} {text}{caller} -> {_shortened(call.outcome, _MAX_OUTCOME, clues)}"
+        text = f"{step_action(entry)} {text}{caller} -> {_shortened(call.outcome, _MAX_OUTCOME, clues)}"
     else:
         text = f"calls {text} at {call.destination or 'no worker'}"
     return str(attrs.evolve(entry, what="; ".join([text, *call.remarks(shown)])))
@@ -68,7 +69,7 @@ def fault_line(faults: Sequence[TraceEntry]) -> str:
             parts += [_fault_text(fault, needs_node=not has_one_node) for fault in group]
             continue
         operation, value = shared_change
-        changes = filter(None, map(LinkChange.of, group))
+        changes = filter(None, map(link_change, group))
         links = [change.sole_link for change in changes if change.sole_link]
         parts.append(f"{operation} {_links(links)}{_new_value(value)}")
     return entry_line(TraceEntry(first.at, first.node if has_one_node else "cluster", "; ".join(parts)), ())
@@ -91,14 +92,14 @@ def omission_line(n_faults: int, in_effect: FaultsInEffect | None) -> str:
 
 def _change_of_one_link(fault: TraceEntry) -> tuple[str, str] | None:
     """Return the operation and the new value if a fault changes exactly one link, and otherwise None."""
-    change = LinkChange.of(fault)
+    change = link_change(fault)
     if change is None or change.sole_link is None:
         return None
     return change.operation, change.value
 
 
 def _fault_text(fault: TraceEntry, *, needs_node: bool) -> str:
-    change = LinkChange.of(fault)
+    change = link_change(fault)
     if change is not None and change.value:
         return fault.what.removesuffix(f" is {change.value}") + _new_value(change.value)
     return f"{fault.node} {fault.what}" if needs_node and fault.node != "network" else fault.what

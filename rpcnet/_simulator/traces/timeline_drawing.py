@@ -29,7 +29,7 @@ import attrs
 from .drawing import INK, PALE, Scale, axis, document, element, line, text
 from .spans import CallSpan, call_spans, cuts
 from .timeline import Flight, Timeline
-from .trace import TraceEntry
+from .trace import TraceEntry, host_action
 
 T = TypeVar("T")
 _Point = tuple[float, float]
@@ -69,11 +69,14 @@ _LIFELINES: dict[str, dict[str, Any]] = {
 }
 """The look of a node's row, by its state."""
 _CHANGES = {
-    **dict.fromkeys(("crashes", "is killed", "leaves", "exits"), "down"),
-    **dict.fromkeys(("is paused", "stands still"), "paused"),  # Older files say "stands still" and "goes on".
-    **dict.fromkeys(("starts", "resumes", "goes on"), "running"),
+    "crash": "down",
+    "leave": "down",
+    "exit": "down",
+    "pause": "paused",
+    "start": "running",
+    "resume": "running",
 }
-"""The state of a node after a fault, by the first words of the fault's entry."""
+"""The state of a node after a fault, by the action of the fault."""
 _BARS: dict[str, dict[str, Any]] = {
     "result": {"fill": _ARRIVES},
     "error": {"fill": _LOST, "stroke": INK, "stroke_width": 0.6},
@@ -342,7 +345,7 @@ def _states(node: str, picture: _Picture) -> Iterator[tuple[float, float, str]]:
     state = "running"
     since = picture.scale.start
     for note in picture.timeline.faults:
-        new_state = next((after for words, after in _CHANGES.items() if note.what.startswith(words)), None)
+        new_state = _CHANGES.get(host_action(note))
         if new_state is not None and note.node == node and note.at <= picture.scale.end:
             if note.at > since:  # A fault before the left edge only determines the first state.
                 yield since, note.at, state

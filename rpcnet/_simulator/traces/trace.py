@@ -6,7 +6,7 @@ A trace is an immutable sequence of entries, ordered by time. Two traces are equ
 A file has one JSON object per line: first a header that identifies the format, and then one object for each entry.
 Empty fields are omitted. For example, an entry is::
 
-    {"at": 2.0, "node": "n1", "kind": "fault", "what": "crashes"}
+    {"at": 2.0, "node": "n1", "kind": "fault", "what": "crashes", "fields": {"type": "host", "action": "crash"}}
 
 The rules of this file:
 
@@ -24,12 +24,17 @@ from pathlib import Path
 from typing import Any, Literal, Self, SupportsIndex, get_args, overload
 
 import attrs
+import msgspec
 
 from rpcnet._version import __version__
 from rpcnet.errors import ConfigError
 
+from .fields import CallStep, Fields, HostChange, LinkChange
+from .version_1 import Version1Reader
+
 FORMAT = "rpcnet trace"
-VERSION = 1
+VERSION = 2
+"""Version 1 had no ``fields``; see ``version_1.py``."""
 MAX_LINE_BYTES = 1 << 20
 MAX_LOADED = 2_000_000
 """The maximum number of entries that are loaded from one file."""
@@ -81,6 +86,8 @@ class TraceEntry:
     """
     message: Message | None = None
     """The datagram, for messages."""
+    fields: Fields | None = attrs.field(default=None, kw_only=True, eq=False, repr=False)
+    """What the description says, as data for the reports and pictures of rpcnet. Its form is private."""
 
     @property
     def word(self) -> str:
@@ -90,6 +97,26 @@ class TraceEntry:
     def __str__(self) -> str:
         text = f"{self.what} {self.message}" if self.message else self.what
         return f"{self.at:10.4f}  {self.node:12} {text}" + (f"  #{self.cause}" if self.cause else "")
+
+
+def host_action(entry: TraceEntry) -> str:
+    """Return the action of a ``HostChange``; empty for any other entry."""
+    return entry.fields.action if isinstance(entry.fields, HostChange) else ""
+
+
+def link_change(entry: TraceEntry) -> LinkChange | None:
+    """Return the change of links that an entry describes; None for any other entry."""
+    return entry.fields if isinstance(entry.fields, LinkChange) else None
+
+
+def call_step(entry: TraceEntry) -> CallStep | None:
+    """Return the step of a call that an entry describes; None for any other entry."""
+    return entry.fields if isinstance(entry.fields, CallStep) else None
+
+
+def step_action(entry: TraceEntry) -> str:
+    """Return the action of a ``CallStep``; empty for any other entry."""
+    return entry.fields.action if isinstance(entry.fields, CallStep) else ""
 
 
 @attrs.frozen
@@ -102,6 +129,8 @@ class TraceHeader:
     """The seed of the run; None if unknown."""
     nodes: tuple[str, ...]
     """The nodes that were ever started, in order."""
+    version: int = VERSION
+    """The version of the format."""
 
 
 class Trace(tuple[TraceEntry, ...]):  # noqa: SLOT001 - a subclass of tuple cannot have slots
@@ -187,6 +216,8 @@ def _as_data(entry: TraceEntry) -> dict[str, Any]:
     data: dict[str, Any] = {"at": entry.at, "node": entry.node, "kind": entry.kind, "what": entry.what}
     if entry.cause:
         data["cause"] = entry.cause
+    if entry.fields is not None:
+        data["fields"] = msgspec.to_builtins(entry.fields)
     message = entry.message
     if message is not None:
         data |= {"from": message.source, "to": message.destination, "bytes": message.size}
@@ -210,7 +241,7 @@ class _WrongError(ValueError):
 _MISSING: Any = object()
 """The default of a field that is required."""
 _HEADER_KEYS = frozenset({"format", "version", "rpcnet", "seed", "nodes"})
-_ENTRY_KEYS = frozenset({"at", "node", "kind", "what", "cause"})
+_ENTRY_KEYS = frozenset({"at", "node", "kind", "what", "cause", "fields"})
 _MESSAGE_KEYS = frozenset({"from", "to", "bytes", "reason", "sort"})
 
 
@@ -227,7 +258,7 @@ def read_trace(path: str | Path) -> tuple[TraceHeader, Iterator[TraceEntry]]:
         header = _header(next(lines, b""))
     except _WrongError as error:
         raise ConfigError(f"{path}:1: {error}") from None
-    return header, _entries(str(path), lines)
+    return header, _entries(str(path), lines, header.version)
 
 
 def _read_lines(path: Path) -> Iterator[bytes]:
@@ -236,9 +267,10 @@ def _read_lines(path: Path) -> Iterator[bytes]:
             yield line
 
 
-def _entries(path: str, lines: Iterator[bytes]) -> Iterator[TraceEntry]:
+def _entries(path: str, lines: Iterator[bytes], version: int) -> Iterator[TraceEntry]:
     """Parse the lines after the header."""
     previous_at = 0.0
+    reader = Version1Reader()
     for line_number, line in enumerate(lines, 2):
         try:
             entry = _entry(_object(line))
@@ -246,6 +278,8 @@ def _entries(path: str, lines: Iterator[bytes]) -> Iterator[TraceEntry]:
         except _WrongError as error:
             raise ConfigError(f"{path}:{line_number}: {error}") from None
         previous_at = entry.at
+        if version == 1:
+            entry = attrs.evolve(entry, fields=reader.fields_of(entry.node, entry.what, entry.kind, entry.cause))
         yield entry
 
 
@@ -276,8 +310,8 @@ def _header(line: bytes) -> TraceHeader:
         data = {}  # The next error says more clearly that this is not a trace.
     if data.get("format") != FORMAT:
         raise _WrongError(f'must be the header of a trace, which says "format": "{FORMAT}"')
-    if data.get("version") != VERSION:
-        raise _WrongError(f"version = {_shown(data.get('version'))}: this version of rpcnet reads {VERSION}")
+    if data.get("version") not in (1, VERSION):
+        raise _WrongError(f"version = {_shown(data.get('version'))}: this version of rpcnet reads up to {VERSION}")
     _check_keys(data, _HEADER_KEYS)
     seed = data.get("seed")
     nodes = data.get("nodes")
@@ -285,7 +319,7 @@ def _header(line: bytes) -> TraceHeader:
         raise _WrongError(f"seed = {_shown(seed)}: must be a whole number, or null")
     if not isinstance(nodes, list) or not all(isinstance(name, str) for name in nodes):
         raise _WrongError("nodes: must be a list of names")
-    return TraceHeader(_text(data, "rpcnet"), seed, tuple(nodes))
+    return TraceHeader(_text(data, "rpcnet"), seed, tuple(nodes), data["version"])
 
 
 def _entry(data: Mapping[str, Any]) -> TraceEntry:
@@ -301,7 +335,17 @@ def _entry(data: Mapping[str, Any]) -> TraceEntry:
     if is_message:
         ends = _text(data, "from"), _text(data, "to")
         message = Message(*ends, _count(data, "bytes"), _text(data, "reason", ""), _text(data, "sort", ""))
-    return TraceEntry(float(at), _text(data, "node"), _text(data, "what"), kind, _count(data, "cause", 0), message)
+    node = _text(data, "node")
+    what = _text(data, "what")
+    return TraceEntry(float(at), node, what, kind, _count(data, "cause", 0), message, fields=_fields(data))
+
+
+def _fields(data: Mapping[str, Any]) -> Fields | None:
+    try:
+        fields: Fields | None = msgspec.convert(data.get("fields"), Fields | None)
+    except (msgspec.ValidationError, UnicodeError) as error:
+        raise _WrongError(f"fields: {_shown(str(error))}") from None
+    return fields
 
 
 def _check_keys(data: Mapping[str, Any], known: frozenset[str]) -> None:

@@ -174,7 +174,7 @@ def test_a_saved_trace_can_be_loaded_unchanged(whole: Trace, tmp_path: Path) -> 
     assert loaded == whole
     assert (loaded.seed, loaded.nodes) == (whole.seed, whole.nodes)
     first = json.loads((tmp_path / "a").read_text().splitlines()[0])
-    assert (first["format"], first["version"], first["seed"]) == ("rpcnet trace", 1, 5)
+    assert (first["format"], first["version"], first["seed"]) == ("rpcnet trace", 2, 5)
 
 
 def entry_without(field: str) -> dict[str, Any]:
@@ -188,10 +188,11 @@ ENTRY = {"at": 1.0, "node": "n0", "kind": "event", "what": "x"}
 BAD: dict[str, tuple[list[Any], str]] = {
     "nothing": ([], ':1: must be the header of a trace, which says "format": "rpcnet trace"'),
     "another format": ([{"format": "other"}], ":1: must be the header of a trace"),
-    "a later version": ([{**HEADER, "version": 2}], ":1: version = 2: this version of rpcnet reads 1"),
+    "a later version": ([{**HEADER, "version": 3}], ":1: version = 3: this version of rpcnet reads up to 2"),
     "a seed that is none": ([{**HEADER, "seed": "7"}], ":1: seed = '7': must be a whole number, or null"),
     "nodes that are none": ([{**HEADER, "nodes": "n0"}], ":1: nodes: must be a list of names"),
     "no version of rpcnet": ([{**HEADER, "rpcnet": None}], ":1: rpcnet: must be a string"),
+    "fields of no class": ([HEADER, {**ENTRY, "fields": {"type": "host", "action": 3}}], ":2: fields: "),
     "a list": ([HEADER, ENTRY, []], ":3: must be a JSON object"),
     "an unknown field": ([HEADER, {**ENTRY, "size": 3}], ":2: size: there is no such field here"),
     "an unknown kind": ([HEADER, {**ENTRY, "kind": "x"}], ":2: kind = 'x': must be one of event, fault, message, gap"),
