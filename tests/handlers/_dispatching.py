@@ -41,6 +41,7 @@ class Session:
     peer_name: str = "peer"
     peer_id: str = ""
     peer_address: str = "127.0.0.1:1"
+    heard_at: float = 0.0
 
     def answer(self, call: IncomingCall, body: bytes) -> None:
         self._end(call, CODEC.decode_result(body))

@@ -94,7 +94,7 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="lost cancel frame",
         file="rpcnet/_net/rpc/client_session.py",
-        text="            self.write(waiter.lane, encode_frame(FrameKind.CANCEL, waiter.call_id))",
+        text="            self.write(waiter.lane, encode_frame(FrameKind.CANCEL, waiter.call_id, reason))",
         replacement="            pass",
         why="a server does not learn that the caller has given up",
         workload="calls",
