@@ -28,7 +28,9 @@ DELIBERATE = {
     "c9d0afcd": {  # These only served programs and pickles of earlier releases.
         f"- `{name}`: *Public object was removed*"
         for name in ("ClusterClient.__getattr__", "ClusterClient.__setstate__", "Connection.__setstate__", "<module>")
-    },
+    }
+    # The executor must tell whether the user has chosen `translate_text`.
+    | {"- `ClusterExecutor.__init__(translate_text)`: *Parameter default was changed*: `False` -> `None`"},
 }
 """Accepted incompatible changes since a release, each with the reason."""
 LAST_RELEASE = [pytest.param(RELEASES[-1], marks=pytest.mark.slow)]

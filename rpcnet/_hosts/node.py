@@ -124,6 +124,7 @@ def _use_copy(settings: NodeSettings, layout: Layout) -> None:
         copied = layout.copy + root
         if Path(copied).is_file():
             return copied  # The import hook does not handle a zip archive, which therefore needs its real path.
+        Path(copied).mkdir(parents=True, exist_ok=True)  # The program may import nothing from this root.
         return layout.at_home(copied)
 
     # The roots keep the places that they had in the script: the first roots before the standard library, and the later

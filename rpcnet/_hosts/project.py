@@ -56,8 +56,8 @@ class Project(NamedTuple):
     Such a link may be below a name in ``mirrored``. With ``mirror=["data", "data/big"]`` and ``data/big -> /mnt/big``,
     ``mirrored`` has ``data``, and ``followed`` has ``data/big``.
     """
-    translates_text: bool = False
-    """Whether a ``str`` with an absolute path of the mirror is translated for hosts, as a ``pathlib.Path`` is."""
+    translates_text: bool | None = None
+    """Whether a ``str`` with an absolute path of the mirror is translated for hosts; None if the user has not said."""
 
     def link_above(self, name: str) -> str:
         """Return the innermost followed link that is this name or a parent of it; empty if there is none."""

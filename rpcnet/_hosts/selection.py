@@ -39,7 +39,7 @@ def checked_paths(argument: str, value: object, example: str) -> list[str]:
     return list(map(os.fsdecode, entries))
 
 
-def find_project(mirror: object, exclude: object, *, translate_text: object = False) -> Project:
+def find_project(mirror: object, exclude: object, *, translate_text: object = None) -> Project:
     """Return the project around the working directory and the script.
 
     With ``translate_text``, a ``str`` that has an absolute path of the mirror is translated to the path on the host,
@@ -50,7 +50,7 @@ def find_project(mirror: object, exclude: object, *, translate_text: object = Fa
     """
     patterns = checked_paths("exclude", exclude, "['tests', '*.tmp']")
     entries = checked_paths("mirror", mirror, "['data', 'config.yaml']")
-    if not isinstance(translate_text, bool):
+    if not (translate_text is None or isinstance(translate_text, bool)):
         raise ConfigError(f"translate_text = {translate_text!r}: must be True or False")
     if translate_text and not entries:
         raise ConfigError("translate_text = True: it translates the paths of a mirror, so pass mirror= too")

@@ -4,9 +4,11 @@ A program has stages. Before each, the script edits its files. In a stage, each 
 reads those that nobody changes. The *family* of a program says what else happens beside writing.
 """
 
+import contextlib
 import mmap
 import os
 import shutil
+import sqlite3
 import subprocess
 import time
 import zlib
@@ -40,6 +42,8 @@ FAMILIES = {
     "resume": [],  # A task skips a directory that has the marker of an earlier one.
     "cleaned": [],  # Somebody cleans the caches of the hosts after each stage.
     "mixed": [],  # All of these, except for the markers.
+    "absolute": [],  # Tasks get and return absolute paths, as strings or as objects.
+    "open": [],  # Tasks close nothing, and the script reads their files with each result.
 }
 FAMILIES["mixed"] = [kind for kinds in FAMILIES.values() for kind in kinds]
 NAMES = ["a", "B", "b", ".dot", "é ü", "-x", "k=1", "new\nline", "q[1]*", os.fsdecode(b"\xff")]
@@ -165,8 +169,67 @@ def task_unless_done(own, *args):
     return seen
 
 
+def task_with_absolute_paths(own, others, *args):
+    seen = task(Path(os.path.relpath(own)), [Path(os.path.relpath(other)) for other in others], *args)
+    return seen, type(own)(Path(os.path.relpath(own)).absolute())
+
+
+OPEN_KINDS = ["log", "map", "delete", "wal"]
+open_files = {}
+
+
+def open_output(kind, path):
+    if kind == "log":
+        return path.open("ab", buffering=0)
+    if kind == "map":
+        path.write_bytes(bytes(256))
+        with path.open("r+b") as file:
+            return mmap.mmap(file.fileno(), 0)
+    database = sqlite3.connect(path, check_same_thread=False)
+    database.executescript(f"pragma journal_mode = {kind}; pragma synchronous = off; create table rows(x)")
+    return database
+
+
+def task_that_closes_nothing(stem, kind, number):
+    """Record a number in a file that belongs to this task or to its worker."""
+    path = Path(f"{stem}-{os.getpid()}.{kind}")
+    if path not in open_files:
+        open_files[path] = open_output(kind, path)
+    output = open_files[path]
+    if kind == "log":
+        output.write(bytes([number]))
+    elif kind == "map":
+        output[number] = number
+    else:
+        with output:
+            output.execute("insert into rows values (?)", [number])
+    time.sleep(0.01)
+    return path
+
+
+def numbers_in(path):
+    if path.suffix in (".log", ".map"):
+        return path.read_bytes()
+    with contextlib.closing(sqlite3.connect(path)) as database:
+        return [number for (number,) in database.execute("select x from rows")]
+
+
+def stage_with_open_files(pool, top, seed):
+    rng = Random(seed)
+    top.mkdir(parents=True)
+    futures = {}
+    for number in range(1, 17):
+        stem = top / f"{zlib.crc32(seed.encode())}-{rng.choice(['worker', number])}"
+        futures[pool.submit(task_that_closes_nothing, stem, rng.choice(OPEN_KINDS), number)] = number
+    seen = {futures[future]: futures[future] in numbers_in(future.result()) for future in as_completed(futures)}
+    shutil.rmtree(top)
+    return seen
+
+
 def stage(pool, top, family, seed):
     """Run a stage, and return all that its tasks and the script have seen."""
+    if family == "open":
+        return stage_with_open_files(pool, top, seed)
     rng = Random(seed)
     kinds = WRITING + 3 * FAMILIES[family]
     directories = [top / str(number) for number in range(8)]
@@ -183,12 +246,18 @@ def stage(pool, top, family, seed):
         if family in ("feed", "mixed"):
             time.sleep(0.01)
             operate(own, rng, kinds)
-        futures[pool.submit(function, own, directories[:2], rng.random(), kinds)] = own
+        if family == "absolute":
+            paths = [rng.choice([str, Path])(path.absolute()) for path in (own, *directories[:2])]
+            futures[pool.submit(task_with_absolute_paths, paths[0], paths[1:], rng.random(), kinds)] = own
+        else:
+            futures[pool.submit(function, own, directories[:2], rng.random(), kinds)] = own
     seen = {}
     followers = {}
     for future in as_completed(futures):
         own = futures[future]
         seen[f"task of {own}"] = future.result()
+        if family == "absolute":
+            seen[f"task of {own}"] = future.result()[0], os.path.relpath(future.result()[1])
         if family in ("early", "mixed"):
             seen[f"script after {own}"] = snapshot(own)
         if family == "mixed":

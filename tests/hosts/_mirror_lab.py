@@ -57,6 +57,11 @@ class Host:
         marker.begin()
         return marker
 
+    def outdated(self):
+        """Return the errors for a task that opens an outdated copy, by the file's name in ``data``."""
+        copies = Marker(str(self.running), self.agent.prefix).outdated()
+        return {path.removeprefix(f"{self.data}/"): copy.error for path, copy in copies.items()}
+
     def discard(self, name):
         """Delete a file as the task does that has created it."""
         Marker(str(self.running), self.agent.prefix).note_discard(str(self.data / name))
@@ -64,10 +69,6 @@ class Host:
 
     def crash(self, marker):
         Path(marker._mark).rename(self.running / "crashed")
-
-    def as_if_delivered(self):
-        """Make what the tree holds count as the work of another run, even if this host returns."""
-        Path(self.agent.prefix).with_name("used").touch()
 
     def cut(self):
         self.link.close()
@@ -108,7 +109,7 @@ class Run:
     def result_from(self, host):
         """End a chunk on a host, and return the problem of its result."""
         host.begin_task().end()
-        self.mirror.fetch_early(remote := self.mirror.remotes[host.name])
+        self.mirror.fetch_for_results(remote := self.mirror.remotes[host.name])
         return remote.receipt.problem
 
     def submit(self, *, needs_outputs=True):

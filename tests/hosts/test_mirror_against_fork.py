@@ -42,7 +42,10 @@ def test_every_family_of_programs_sees_the_same_files(run, project, tmp_path, se
         def clean():
             subprocess.run(["find", OUTSIDE / "a", "-path", "*/data/*", "-type", "f", "-delete"], check=True)
 
-        for key, seen in play(lambda: ClusterExecutor(2, hosts=hosts, mirror=["data"]), [{seed}], {runs}, clean):
+        def make_pool():
+            return ClusterExecutor(2, hosts=hosts, mirror=["data"], translate_text=True)
+
+        for key, seen in play(make_pool, [{seed}], {runs}, clean):
             for name in seen:
                 assert seen[name] == expected[key][name], ascii((key, name, seen[name], expected[key][name]))
     """

@@ -130,7 +130,7 @@ def test_half_a_file_never_replaces_that_of_the_retry(origin, base):
     assert incoming(Ours("half", stamp(2, 9), origin), {"retry": whole}) == {"retry": Action.DISPLACE}
 
 
-FINISHED, SUSPECT, INTERRUPTED, REPEATED, INHERITED, ABANDONED = Origin
+FINISHED, SUSPECT, INTERRUPTED, REPEATED, INHERITED = Origin
 BASE = Base("old", stamp(1))
 FOLDER = Base(DIRECTORY, Stamp("directory:755"))
 OLD = Ours(*BASE)
@@ -193,10 +193,10 @@ ARRIVALS = {
     "a longer half follows": (HALF, [change("longer", INTERRUPTED, size=6)], "DISPLACE"),
     "a shorter half follows": (HALF, [change("h", INTERRUPTED, size=1)], "KEEP"),
     "a longer half deserves less trust": (HALF, [change("longer", REPEATED, size=6)], "KEEP"),
-    "an output of an earlier run": (OLD, [change("new", INHERITED)], "FETCH"),
+    "an output of an earlier run": (OLD, [change("new", INHERITED)], "KEEP"),
     "a power cut has emptied an input": (OLD, [change("empty", INHERITED, is_written=False)], "KEEP"),
     "a power cut has emptied an output": (EDITED, [change("old", INHERITED)], "KEEP"),
-    "a lost host returns with it": (Ours(), [change("new", ABANDONED, base=None)], "KEEP"),
+    "a lost host returns with it": (Ours(), [change("new", INHERITED, base=None)], "KEEP"),
     "an old copy of an edited file": (EDITED, [change("old", is_written=False)], "IGNORE"),
     "a failed task has written nothing new": (EDITED, [change("old", INTERRUPTED)], "IGNORE"),
     "it has made a deleted file again": (Ours(), [change("old", INTERRUPTED)], "KEEP"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import mmap
 import os
 import shutil
@@ -14,7 +15,7 @@ import _mirror_lab
 import pytest
 from _mirror_lab import files_of, kept_aside, write
 
-from rpcnet._hosts.mirror import feed, system
+from rpcnet._hosts.mirror import feed, rounds, system
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs inotify and /proc")
 slow = pytest.mark.slow
@@ -140,7 +141,7 @@ def test_no_other_host_replaces_the_scratch_file_of_a_running_task(here, start, 
     a.begin_task().end()
     task = a.begin_task()
     write(a.data, {"scratch": "a"})
-    run.mirror.fetch_early(run.mirror.remotes["a"])
+    run.mirror.fetch_for_results(run.mirror.remotes["a"])
     assert (run.submit(), (b.data / "scratch").exists()) == ("", not has_events)
     write(b.data, {"scratch": "b"})
     assert (run.result_from(b), run.submit(), (a.data / "scratch").read_text()) == ("", "", "a")
@@ -186,15 +187,37 @@ def test_no_change_is_missed_without_its_event(here, start, monkeypatch, tmp_pat
     assert (run.result_from(a), files_of(here / "data")) == ("", files_of(a.data))
 
 
-def test_an_open_map_of_the_script_goes_out_and_a_locked_file_only_warns(here, start, caplog):
+def test_an_open_map_of_the_script_goes_out(here, start):
     [a] = (run := start()).begin()
     with (here / "data/in").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
         for letter in b"AB":
             mapped[0] = letter
             assert (run.submit(), (a.data / "in").read_bytes()[0]) == ("", letter)
+
+
+@pytest.mark.parametrize("released", ["during the sending", "during the round", "between rounds"])
+def test_a_copy_is_outdated_for_as_long_as_the_script_locks_its_file(here, start, monkeypatch, released):
+    def release(frame):
+        if b"the script has locked it" in frame and next(attempts) == 2:
+            file.close()
+        return frame
+
+    monkeypatch.setattr(rounds, "_LOCK_TIMEOUT", 600 if released == "during the sending" else 0)
+    a, b = (run := start("ab")).begin()
+    attempts = itertools.count()
     with (here / "data/db").open("w") as file:
         os.lockf(file.fileno(), os.F_LOCK, 0)
-        assert (run.submit(), "'data/db': the script has locked it" in caplog.text) == ("", True)
+        if released == "during the sending":
+            a.on_frame = release
+        assert run.submit() == ""
+    if released != "during the sending":
+        assert "b lacks the latest version of 'data/db': the script has locked it" in b.outdated()["db"]
+    if released == "during the round":
+        run.submit()
+    elif released == "between rounds":
+        run.end()
+        run.begin()
+    assert (a.outdated(), b.outdated(), (b.data / "db").exists()) == ({}, {}, True)
 
 
 def test_a_file_that_does_not_arrive_is_the_problem_of_each_result_until_it_does(here, start):
@@ -258,11 +281,11 @@ def test_a_host_reaches_no_environment_and_no_skipped_file_through_links(here, s
 
 
 @slow
-def test_an_input_that_a_worker_keeps_open_for_writing_gets_a_warning(here, start, caplog):
+def test_an_input_that_a_worker_keeps_open_for_writing_is_outdated(here, start):
     [a] = (run := start()).begin()
     with (a.data / "in").open("r+"):
         write(here, {"data/in": "new"})
-        assert (run.submit(), "'data/in': a process there still has" in caplog.text) == ("", True)
+        assert (run.submit(), "a process there still has" in a.outdated()["in"]) == ("", True)
 
 
 @slow
@@ -283,7 +306,7 @@ def test_no_other_host_removes_the_scratch_directory_of_a_running_task(start):
         host.begin_task().end()
         host.begin_task()
         (host.data / "tmp").mkdir()
-        run.mirror.fetch_early(run.mirror.remotes[host.name])
+        run.mirror.fetch_for_results(run.mirror.remotes[host.name])
     (b.data / "tmp").rmdir()
     assert (run.result_from(b), run.submit(), (a.data / "tmp").is_dir()) == ("", "", True)
 
@@ -324,13 +347,13 @@ def test_a_birth_in_a_new_directory_waits_until_any_chunk_ends(here, start, end)
     task = a.begin_task()
     task.note_birth(str(a.data / "new/scratch"))
     write(a.data, {"new/scratch/file": "1"})
-    run.mirror.fetch_early(run.mirror.remotes["a"])
+    run.mirror.fetch_for_results(run.mirror.remotes["a"])
     assert list((here / "data/new").iterdir()) == []
     if end == "crash":
         a.crash(task)
     else:
         a.begin_task().end()
-    run.mirror.fetch_early(run.mirror.remotes["a"])
+    run.mirror.fetch_for_results(run.mirror.remotes["a"])
     assert files_of(here / "data/new") == {"scratch/file": "1"}
 
 
@@ -378,7 +401,7 @@ def test_beside_a_long_task_the_version_that_a_failed_task_has_found_is_kept(her
 
 
 @slow
-def test_a_result_without_a_file_that_keeps_changing_is_logged(start, caplog):
+def test_a_result_does_not_wait_for_the_progress_file_of_another_task(here, start):
     def change(frame):
         if b"Look" in frame or b"Fetch" in frame:
             write(a.data, {"in": os.urandom(8).hex()})
@@ -386,8 +409,7 @@ def test_a_result_without_a_file_that_keeps_changing_is_logged(start, caplog):
 
     [a] = (run := start()).begin()
     a.on_frame = change
-    caplog.set_level("INFO")
-    assert (run.result_from(a), "will come back later:\n    'data/in'" in caplog.text) == ("", True)
+    assert (run.result_from(a), files_of(here / "data")) == ("", {"in": "input"})
 
 
 TABLE = "row\n" * 300_000
@@ -506,7 +528,7 @@ def test_no_file_or_directory_gets_its_name_if_its_transfer_is_cut(here, start, 
     run.result_from(a)
     assert [path.name for path in (here / "data").iterdir()] == ["in"]
     run.kill()
-    assert (start().problems, files_of(here / "data")) == ([], {"in": "input", **outputs})
+    assert (start().problems, kept_aside(here)) == ([], sorted(outputs.values()))
 
 
 @pytest.mark.medium
@@ -524,7 +546,7 @@ def rotate_checkpoint(run, host, number):
     host.begin_task().end()
     write(host.data, {f"checkpoint-{number}": f"epoch {number}"})
     host.discard(f"checkpoint-{number - 1}")
-    run.mirror.fetch_early(run.mirror.remotes[host.name])
+    run.mirror.fetch_for_results(run.mirror.remotes[host.name])
     run.mirror.ledger.flush()
 
 

@@ -310,9 +310,9 @@ def test_the_files_of_a_lost_host_are_named_until_a_run_fetches_them(here, start
     assert f"an earlier run may have left outputs in '{a.root}' on a" in caplog.text
     run = start("a")
     assert run.problems == []
-    assert (kept_aside(here), "'data/new/out' from a" in caplog.text) == (["input"], True)
+    assert (kept_aside(here), "from-a/data/new/out~" in caplog.text) == (["1", "2"], True)
     run.begin()
-    assert files_of(a.data) == files_of(here / "data") == {"in": "2", "new/out": "1"}
+    assert files_of(a.data) == files_of(here / "data") == {"in": "input"}
     assert run.end() == ""
     caplog.clear()
     start("b")
@@ -321,9 +321,9 @@ def test_the_files_of_a_lost_host_are_named_until_a_run_fetches_them(here, start
 
 @slow
 @pytest.mark.parametrize(
-    ("since", "named", "kept"), [("nothing", ["90"], ["80"]), ("edited", ["edited"], ["90"]), ("deleted", [], ["90"])]
+    ("since", "named", "kept"), [("nothing", ["80"], ["90"]), ("edited", ["edited"], ["90"]), ("deleted", [], ["90"])]
 )
-def test_the_next_run_gets_the_last_checkpoint_of_a_killed_one_unless_the_user_was_there(
+def test_the_next_run_resumes_from_the_delivered_checkpoint_and_keeps_a_later_one_aside(
     here, start, since, named, kept
 ):
     [a] = (run := start()).begin()
@@ -352,7 +352,7 @@ def test_two_versions_that_a_killed_run_has_left_do_not_fail_the_next_one(here, 
         run.join("b")
     run.begin()
     assert (run.problems, run.end()) == ([], "")
-    assert ((here / "data/scratch").read_text(), kept_aside(here)) == ("longer of a", ["of b"])
+    assert ((here / "data/scratch").exists(), kept_aside(here)) == (False, ["longer of a", "of b"])
     assert "from-b/data/scratch~" in caplog.text
 
 
@@ -384,12 +384,14 @@ def test_the_files_of_a_lost_task_and_its_retry_only_warn_the_next_run(here, sta
 
 
 @pytest.mark.medium
-def test_new_files_of_a_killed_run_do_not_bring_back_a_deleted_directory(here, start):
+def test_new_files_of_a_killed_run_do_not_appear_in_a_directory_that_the_user_has_emptied(here, start):
     [a] = (run := start()).begin()
     write(a.data, {"out": "1", "new/out": "2"})
     run.kill()
     shutil.rmtree(here / "data")
-    assert (start().problems, (here / "data").exists(), kept_aside(here)) == ([], False, ["1", "2"])
+    (here / "data").mkdir()
+    [a] = start().begin()
+    assert (list((here / "data").iterdir()), list(a.data.iterdir()), kept_aside(here)) == ([], [], ["1", "2"])
 
 
 @pytest.mark.medium
@@ -400,7 +402,7 @@ def test_the_drafts_of_a_killed_run_are_gone_when_its_files_have_come_back(here,
     with subprocess.Popen(["/bin/sh", "-c", ":"]) as dead:
         write(here / "data", {f".rpcnet-{drafts.machine()}-{dead.pid}-{'0' * 12}.part": "1"})
     start()
-    assert files_of(here / "data").keys() == {"in", "out"}
+    assert files_of(here / "data").keys() == {"in"}
 
 
 @pytest.mark.medium
@@ -469,7 +471,6 @@ def test_half_a_file_that_comes_back_first_does_not_win_silently(here, start, is
         run.result_from(a)
         run.result_from(b)
     b.end()
-    b.as_if_delivered()
     run.end()
     if is_same_run:
         run.join("b")
@@ -610,7 +611,7 @@ def test_a_tree_that_is_no_longer_needed_loses_its_inputs_but_no_output(start, i
     [a] = (run := start()).begin()
     write(a.root, {"data/out": "1", "unlisted": "2"})
     run.kill()
-    assert "the next run fetches what has not come back" in a.notices.pop()
+    assert "the next run puts aside what has not come back" in a.notices.pop()
     os.utime(Path(a.agent.prefix).with_name("used"), (0, 0))
     [later] = (start("b") if is_expired else start(mirror=["other"])).begin()
     assert [Path(each.split("such as '")[1].split("'")[0]).read_text() for each in a.notices + later.notices] == [
@@ -630,7 +631,7 @@ def test_a_later_run_fetches_the_outputs_of_the_second_of_two_scripts(here, star
     one.kill()
     two.kill()
     start().kill()
-    assert (here / "data" / "out").read_text() == "1"
+    assert kept_aside(here) == ["1"]
     assert start().hosts["a"].root == one.hosts["a"].root
 
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import functools
 import os
+import pickle
 import signal
 import subprocess
 import sys
 import textwrap
+import types
+from random import Random
 
 import pytest
 from _mirror_lab import files_of, write
@@ -15,7 +18,9 @@ from test_host_installation import make_wheel
 
 import rpcnet
 from _scripted_hosts import PATIENCE
+from rpcnet._hosts.project import Project
 from rpcnet.ext.futures import ClusterExecutor
+from rpcnet.ext.futures._project import paths, texts
 from test_released_api import unpack_release
 
 pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"), pytest.mark.untraced]
@@ -201,7 +206,7 @@ def test_what_a_mirror_cannot_cover_is_explained(run):
 
         os.mkdir("more")
         with ClusterExecutor(1, hosts=[far("m1")], mirror=["data", "more"]) as pool:
-            assert "pathlib.Path" in error_of(pool.submit(open, os.path.abspath("data/in")).result)
+            assert "pathlib.Path" in error_of(pool.submit(lambda: open(f"{OUTSIDE}/laptop/my project/data/in")).result)
             pool.submit(meet, "busy")
             wait_until((OUTSIDE / "busy-m1").exists)
             for name in ("data/in", "more/new"):
@@ -214,7 +219,6 @@ def test_what_a_mirror_cannot_cover_is_explained(run):
             assert "'data/buffered' was still written" in error_of(pool.shutdown)
     """
     said = run(program)
-    assert "data/in' as text, which is not valid on m1; an absolute path in a str needs translate_text=True" in said
     assert "my project/unlisted'; add their paths to mirror=" in said
 
 
@@ -292,7 +296,7 @@ def test_half_a_file_of_a_crashed_process_loses_to_that_of_another_host(run, pro
 
 @slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_undelivered_files_come_back_after_ctrl_c_and_with_the_next_run_after_a_kill(run, project, number):
+def test_undelivered_files_come_back_after_ctrl_c_and_are_put_aside_after_a_kill(run, project, number):
     program = f"""
         def work():
             Path("data/out").write_text("1")
@@ -304,8 +308,9 @@ def test_undelivered_files_come_back_after_ctrl_c_and_with_the_next_run_after_a_
     """
     run(program, code=-number)
     if number == signal.SIGKILL:
-        assert "may be incomplete:\n    'data/out' from a" in run(NEXT_RUN)
-    assert (project / "data" / "out").read_text() == "1"
+        assert "from-a/data/out~" in run(NEXT_RUN)
+    expected = "data/out" if number == signal.SIGINT else ".rpcnet-kept-*/from-a/data/out~"
+    assert [path.read_text() for path in project.rglob("out*")] == [next(project.glob(expected)).read_text()] == ["1"]
 
 
 @slow
@@ -502,7 +507,7 @@ def test_files_outside_the_project_get_a_warning_unless_they_are_shared_or_tempo
 
 @slow
 @pytest.mark.parametrize("other", ["apart('b')", pytest.param("'localhost'", marks=pytest.mark.release)])
-def test_outputs_that_are_merged_or_named_by_a_hosts_path_get_a_warning(run, other):
+def test_equal_appends_of_two_hosts_are_an_error(run, other):
     program = f"""
         def append(name, text):
             meet(name)
@@ -512,14 +517,10 @@ def test_outputs_that_are_merged_or_named_by_a_hosts_path_get_a_warning(run, oth
 
         with ClusterExecutor(1, hosts=[apart("a"), {other}], mirror=["data"]) as pool:
             [each.result() for each in [pool.submit(append, "lock", "") for _ in "ab"]]
-            print("so far nothing", file=sys.stderr)
-            [each.result() for each in [pool.submit(append, "trials", "success") for _ in "ab"]]
-            for _ in "ab":
-                pool.submit(lambda: (meet("text"), os.path.abspath("data/in")))
+            problem = error_of(list, pool.map(append, ["trials"] * 2, ["success"] * 2))
+            assert "only once:\\n    'data/trials'" in problem
     """
-    expected = ["so far nothing", "the same text to 'data/trials'", "as text"]
-    for line, part in zip(run(program).splitlines(), expected, strict=True):
-        assert part in line
+    assert run(program) == ""
 
 
 LOCKS = """
@@ -541,6 +542,67 @@ def test_the_mirror_leaves_an_open_database_its_locks(run):
             assert is_locked("data/db") and is_locked("data/db-shm")
             database.close()
             assert pool.submit(Path("data/db").read_bytes).result() == Path("data/db").read_bytes()
+    """
+    assert run(LOCKS + program) == ""
+
+
+@slow
+def test_only_the_tasks_that_open_an_outdated_copy_fail(run):
+    program = """
+        import contextlib
+
+        def price(name="data/db"):
+            with contextlib.closing(sqlite3.connect(name, uri=True)) as database:
+                return database.execute("select x from prices").fetchone()[0]
+
+        def connect(script):
+            (database := sqlite3.connect("data/db")).executescript(script)
+            return database
+
+        connect("pragma journal_mode = wal; create table prices(x); insert into prices values (1)").close()
+        with ClusterExecutor(2, hosts=[apart("a")], mirror=["data/db", "data/in"]) as pool:
+            pool.submit(meet, "busy")
+            wait_until((OUTSIDE / "busy-a").exists)
+            database = connect("update prices set x = 2")
+            for task in [price], [price, "file:data/db?mode=ro"], [Path("data/db").read_bytes]:
+                assert "a lacks the latest version of 'data/db'" in error_of(pool.submit(*task).result)
+            assert pool.submit(Path("data/in").read_text).result() == "input"
+            database.close()
+            assert pool.submit(price).result() == 2
+
+            pool.submit(lambda: setattr(sys, "kept", open("data/in", "r+"))).result()
+            Path("data/in").write_text("new")
+            assert "still has its old version open" in error_of(pool.submit(lambda: sys.kept.read()).result)
+            (OUTSIDE / "busy-script").touch()
+    """
+    assert run(LOCKS + program) == ""
+
+
+@slow
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+def test_each_result_has_its_row_in_the_open_database_of_its_worker(run, mode):
+    program = f"""
+        import contextlib, logging
+
+        def initialize():
+            sys.database = sqlite3.connect(f"data/{{os.getpid()}}.db")
+            sys.database.executescript("pragma journal_mode = {mode}; create table rows(x)")
+            logging.getLogger("tasks").addHandler(logging.FileHandler(f"data/{{os.getpid()}}.log"))
+            logging.getLogger("tasks").propagate = False
+
+        def work(number):
+            with sys.database:
+                sys.database.execute("insert into rows values (?)", [number])
+            logging.getLogger("tasks").warning(number)
+            time.sleep(0.01)
+            return f"data/{{os.getpid()}}"
+
+        with ClusterExecutor(2, hosts=[apart("a"), apart("b")], mirror=["data"], initializer=initialize) as pool:
+            for _ in "ab":
+                for number, name in enumerate(pool.map(work, range(100), chunksize=1)):
+                    with contextlib.closing(sqlite3.connect(name + ".db")) as database:
+                        assert (number,) in database.execute("select x from rows").fetchall()
+                    assert str(number) in Path(name + ".log").read_text().split()
     """
     assert run(LOCKS + program) == ""
 
@@ -610,7 +672,7 @@ def test_the_file_that_a_failed_task_has_cut_short_is_kept_whole(run, project, f
 
 
 @slow
-@pytest.mark.parametrize("commit", ["78102eb0", "3835ebd9"], ids=["0.7.0", "0.8.0"])
+@pytest.mark.parametrize("commit", ["78102eb0", "3835ebd9", "c9d0afcd"], ids=["0.7.0", "0.8.0", "0.12.0"])
 def test_a_tree_that_a_release_has_left_is_fetched_completely(run, project, tmp_path, commit):
     unpack_release(commit, old := tmp_path / "old")
     program = """
@@ -629,8 +691,9 @@ def test_a_tree_that_a_release_has_left_is_fetched_completely(run, project, tmp_
     """
     run(program, code=-signal.SIGKILL, PYTHONPATH=str(old))
     (project / "data" / "deleted").unlink()
-    assert "files of an earlier run have come back" in run(NEXT_RUN)
-    assert files_of(project / "data") == {"in": "output", "new/out": "output"}
+    assert "an earlier run has left files" in run(NEXT_RUN)
+    [kept] = project.glob(".rpcnet-kept-*/from-a/data")
+    assert (files_of(project / "data"), files_of(kept)) == ({"in": "input"}, {"in~": "output", "new/out~": "output"})
 
 
 @slow
@@ -656,6 +719,58 @@ def test_translate_text_covers_arguments_globals_initializers_results_and_errors
             assert pool.submit(open, DATA + "missing").exception().filename == DATA + "missing"
     """
     assert run(program) == ""
+
+
+@slow
+def test_a_path_in_a_string_needs_a_choice_and_returns_as_on_the_scripts_machine(run):
+    program = """
+        import glob
+        DATA = os.path.abspath("data")
+
+        with ClusterExecutor(1, hosts=[far("m1")], mirror=["data"]) as pool:
+            late = [*range(100_000), DATA]
+            for task in [lambda: DATA], [len, late]:
+                assert "translate_text=True" in error_of(pool.submit(*task).result)
+            results = pool.map(len, ["a", "bb", DATA], chunksize=3)
+            assert (next(results), next(results), "translate_text=False" in error_of(next, results)) == (1, 2, True)
+            assert pool.submit(os.path.abspath, "data").result() == DATA
+        with ClusterExecutor(1, hosts=[far("m1")], mirror=["data"], translate_text=False) as pool:
+            assert pool.submit(repr, DATA).result() == repr(DATA)
+            for _ in "ab":
+                assert f"has not found {DATA!r} on m1" in error_of(pool.submit(glob.glob, DATA + "/*").result)
+            assert pool.submit(glob.glob, "data/*").result() == ["data/in"]
+    """
+    [warning] = run(program).splitlines()
+    assert "a task on m1 has listed 'data'" in warning
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_only_whole_strings_of_a_pickle_are_translated(monkeypatch, seed):
+    def values(prefix):
+        rng = Random(seed)
+        kinds = [
+            lambda: f"{prefix}/project/data/{rng.random()}" + "\u00fc" * rng.choice([0, 200]),
+            lambda: pickle.dumps("/project/data/nested"),
+            lambda: "see /project/data",
+            lambda: "/project2/data",
+            lambda: rng.randbytes(rng.choice([300, 40_000, 70_000])),
+            lambda: "/project/data/" + "x" * 70_000,
+        ]
+        return [rng.choice(kinds)() for _ in range(100)]
+
+    def pieces_of(value):
+        pickle.dump(value, types.SimpleNamespace(write=(pieces := []).append), 5)
+        return list(map(memoryview, pieces))
+
+    project = Project("/project", ["/project"], mirrored=["/project/data"], translates_text=True)
+    monkeypatch.setattr(paths, "tree", "/tree")
+    monkeypatch.setattr(paths, "project", project)
+    monkeypatch.setattr(paths, "on_host", paths.on_host.__wrapped__)
+    assert pickle.loads(b"".join(texts.arriving(pieces_of(values(""))))) == values("/tree")
+    assert pickle.loads(b"".join(texts.leaving(pieces_of(values("/tree"))))) == values("")
+    monkeypatch.setattr(paths, "project", project._replace(translates_text=None))
+    harmless = pieces_of(values("/elsewhere"))
+    assert texts.arriving(harmless) is harmless
 
 
 @pytest.mark.quick
@@ -953,5 +1068,31 @@ def test_a_changed_database_goes_out_although_a_task_of_localhost_has_it_open(ru
                 assert pool.submit(Path("data/in").read_text).result() == "new"
             finally:
                 (OUTSIDE / "go").touch()
+    """
+    assert run(program) == ""
+
+
+@slow
+def test_a_log_that_a_task_of_localhost_has_left_open_goes_to_a_later_task(run):
+    program = """
+        def leave_open_on_localhost(_):
+            meet("first")
+            if here() == "localhost":
+                sys.log = open("data/log", "ab", buffering=0)
+                sys.log.write(b"line")
+            else:
+                wait_until((OUTSIDE / "go").exists)  # An idle executor would send everything.
+
+        def read(_):
+            meet("second")
+            return Path("data/log").read_text()
+
+        with ClusterExecutor(1, hosts=[apart("a"), "localhost"], mirror=["data"]) as pool:
+            pool.map(leave_open_on_localhost, "ab")
+            wait_until(lambda: pool.statistics().finished == 1)
+            lines = pool.map(read, "ab")
+            wait_until((OUTSIDE / "second-localhost").exists)
+            (OUTSIDE / "go").touch()
+            assert list(lines) == ["line"] * 2
     """
     assert run(program) == ""

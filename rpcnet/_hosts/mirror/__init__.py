@@ -2,7 +2,7 @@
 
 The contract:
 
-1. When the script gets a result, it has the files that the task has closed.
+1. When the script gets a result, it has the files that the task has written.
 2. A task sees the files that the script had when it submitted that task, or newer ones.
 3. Deleting, renaming, linking and changing a mode are changes like writing.
 4. A lost task, a lost host or a cleaned cache does not destroy the last whole copy of a file.
@@ -39,6 +39,6 @@ The terms:
 ``sending.py`` sends them out. ``ledger.py`` remembers what has come back, and holds what that has replaced. On both
 sides, ``feed.py`` finds changes and ``tree.py`` reads and writes. ``messages.py`` and ``transfer.py`` are the protocol.
 ``births.py`` and ``in_place.py`` hold back scratch files, and ``appends.py`` sends only the end of a log.
-``symlinks.py`` keeps the links of hosts within the mirror.
+``symlinks.py`` keeps the links of hosts within the mirror, and ``databases.py`` helps to copy an open database.
 The modules that a keeper imports (``agent.py``) load no other part of rpcnet, which would delay the start of a host.
 """

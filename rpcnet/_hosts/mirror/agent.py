@@ -21,14 +21,8 @@ must know about the tasks:
   Nobody knows which task has made which change. So the worst failure since the last report, the *doubt*, applies to all
   changes in a report.
 
-If a keeper ends, its tree may keep changes that the script has never fetched. The next keeper must know whether these
-*leftovers* are valid. So each ``Commit`` records in the workspace whether it is *delivering*, which means that the
-files of all finished tasks reach the script::
-
-    workspace was left  when                                   its leftovers are
-    delivering          in the middle of a run                 ABANDONED: from failed tasks; never the script's files
-    not delivering      after the last commit of a run, or     INHERITED: perhaps outputs that the script still needs
-                        while it has inherited leftovers
+If a keeper ends, its tree may keep changes that the script has never fetched. The next keeper reports these *leftovers*
+with the origin ``INHERITED``, and the script puts them aside.
 """
 
 from __future__ import annotations
@@ -47,6 +41,7 @@ from rpcnet._hosts.project import RESERVED, Project
 
 from .changes import Changes
 from .decisions import Base, Origin
+from .failures import failure_of
 from .link import Link, LinkClosed
 from .marks import Marks, last_ring, ring
 from .messages import (
@@ -62,6 +57,7 @@ from .messages import (
     ListBirths,
     ListUsed,
     Look,
+    Outdated,
     Remove,
     Report,
     Request,
@@ -71,6 +67,7 @@ from .messages import (
     read_request,
 )
 from .replica import Replica
+from .tree import Tree
 from .workspaces import Workspace, empty_unused, take_workspace
 
 _CLOSE_TIMEOUT = 2.0
@@ -79,7 +76,6 @@ _CLOSE_TIMEOUT = 2.0
 class _Mirrored(NamedTuple):
     """The parts of a host that has a tree."""
 
-    workspace: Workspace
     replica: Replica
     """Stores the files that the script sends."""
     changes: Changes
@@ -142,8 +138,7 @@ class Agent:
             self.prefix = replica.prefix
             self._lay_out(code)
             self._identity = workspace.identity()
-            leftovers = Origin.ABANDONED if workspace.was_delivering else Origin.INHERITED
-            self._mirrored = _Mirrored(workspace, replica, Changes(replica, self._marks, leftovers))
+            self._mirrored = _Mirrored(replica, Changes(replica, self._marks))
             return notices + replica.take_notices()
 
     def _lay_out(self, code: bytes) -> None:
@@ -197,7 +192,7 @@ class Agent:
             return Births(list(self._scratch_names(request)))
         if self._mirrored is None:
             return Answer()
-        workspace, replica, changes = self._mirrored
+        replica, changes = self._mirrored
         with replica.tree() as tree:
             match request:
                 case ListUsed():
@@ -207,15 +202,11 @@ class Agent:
                     changes.feed.forget_deletions(request.names)  # They must not be reported as the work of tasks.
                     return Answer(failed)
                 case Store():
-                    failed = replica.store(tree, self.link, request)
-                    changes.expect(tree, request.entries)  # The next look checks whether tasks have changed these.
-                    # A new tree only learns with its first directory whether inotify works there. Without inotify, the
-                    # chunks must pause, so that the time of a file shows which chunk has written it.
-                    if not changes.feed.has_events:
-                        self._marks.separate_chunks()
-                    return Answer(failed)
+                    return self._store(self._mirrored, tree, request)
                 case Append():
                     return Answer(replica.append(tree, self.link, request))
+                case Outdated():
+                    return self._mark_outdated(request)
                 case Hash():
                     return Hashes(changes.hash(tree, request.names))
                 case Fetch():
@@ -224,8 +215,23 @@ class Agent:
                     changes.settle(request.stamps)
                 case Commit():
                     replica.index.commit()
-                    # The leftovers of a delivering workspace are abandoned, which must not happen to valid outputs.
-                    workspace.mark_delivering(is_delivering=not (request.is_last or changes.has_inherited))
+        return Answer()
+
+    def _store(self, mirrored: _Mirrored, tree: Tree, request: Store) -> Answer:
+        replica, changes = mirrored
+        failed = replica.store(tree, self.link, request)
+        changes.expect(tree, request.entries)  # The next look checks whether tasks have changed these.
+        # A new tree only learns with its first directory whether inotify works there. Without inotify, the chunks must
+        # pause, so that the time of a file shows which chunk has written it.
+        if not changes.feed.has_events:
+            self._marks.separate_chunks()
+        return Answer(failed)
+
+    def _mark_outdated(self, request: Outdated) -> Answer:
+        try:
+            self._marks.set_outdated({self.prefix + name: text for name, text in request.errors.items()})
+        except OSError as error:
+            return Answer({self._project.directory: failure_of(error)})
         return Answer()
 
     def _scratch_names(self, request: ListBirths) -> set[str]:
@@ -309,13 +315,13 @@ class Agent:
         notices = []
         with contextlib.suppress(OSError):
             if self._mirrored is not None:
-                _, replica, changes = self._mirrored
+                replica, changes = self._mirrored
                 changes.feed.close()
                 replica.index.save()
                 replica.sweep()
                 notices = replica.take_notices()
                 if late := changes.unfetched():  # For example, a worker process has flushed a file as it exited.
-                    notices.append(f"the next run fetches what has not come back, such as {self.prefix + late[0]!r}")
+                    notices.append(f"the next run puts aside what has not come back, such as {self.prefix + late[0]!r}")
                     self._tell_script(self._project.shown(late[0]))
                 else:
                     self._workspace.mark_fetched()  # Records that the workspace has no output that the script lacks.

@@ -19,8 +19,7 @@ script prefers the version with the lowest origin (``decisions.py``). So ``max``
     SUSPECT       a task on this host has raised `OSError`, or may have met a full disk
     INTERRUPTED   a task on this host was lost, or has timed out
     REPEATED      a task has begun or removed this very file, has failed, and gets a second run
-    INHERITED     no task of this run has made the change, so the script does not follow a deletion
-    ABANDONED     the change was there when a lost host returned, so the script does not use it
+    INHERITED     the change is older than this connection, or no task has made it, so the script does not follow it
 
 A look sorts each pending name into one of these groups::
 
@@ -36,6 +35,8 @@ The rules of this file:
 * An early look holds back the files that no result needs yet: a file that is open for writing, and a *newborn* file,
   which was created after the last chunk ended. It also holds back special files, which may be a running task's pipes.
   Any other look reports everything.
+* An open file is not held back if a finished chunk has left it open, or has written it before a later chunk opened it
+  again. Of an open SQLite database, only the main file is reported, and only in a committed state (``databases.py``).
 * To save reading it twice, a new file is reported with ``UNREAD`` instead of its *digest*, the hash of its content. It
   can then only be fetched while its stamp is unchanged. If it keeps changing, like a log, the next look does read it.
 * The failure of a task casts doubt on every change that is not settled yet, because nobody knows which task has made
@@ -51,10 +52,11 @@ from collections.abc import Collection, Iterable, Mapping
 
 from rpcnet._hosts.project import parents_of
 
+from . import databases
 from . import tree as trees
 from .births import find_scratch
 from .decisions import Origin
-from .failures import Cause, Failure, failure_of
+from .failures import CHANGED, Cause, Failure, failure_of
 from .feed import Feed
 from .index import Record
 from .link import Link
@@ -78,10 +80,9 @@ class Changes:
     Args:
         replica: has the tree and its records.
         marks: knows the files that running chunks have created.
-        leftovers: the origin of the changes that are already there at the start.
     """
 
-    def __init__(self, replica: Replica, marks: Marks, leftovers: Origin) -> None:
+    def __init__(self, replica: Replica, marks: Marks) -> None:
         self._marks = marks
         self._replica = replica
         self._records = replica.index.records
@@ -90,7 +91,7 @@ class Changes:
         self.feed = Feed(bell=replica.prefix)
         self._umask = os.umask(0o077)  # it can only be read by setting it
         os.umask(self._umask)
-        self._doubt = leftovers
+        self._doubt = Origin.INHERITED
         """The origin that the next report gives to every pending change whose own origin is better.
 
         Until the first report, it is the origin of what an earlier run has left. Each report worsens it by the latest
@@ -109,15 +110,14 @@ class Changes:
         self._deleted: set[str] = set()
         self._failed: dict[str, Failure] = {}
         self._open: list[str] = []
+        self._left_open: dict[str, bool] = {}
+        """The names that finished chunks have left open for writing, each with whether it is open for reading too."""
+        self._databases: dict[str, bool] = {}
+        """The databases that results may need, each with whether its file was in a committed state."""
         self._moving: set[int] = set()
         """The inodes of renamed files whose old names are reported, but whose new names are still held back."""
         self._problem: dict[str, Failure] = {}
         """Why the last look has failed as a whole."""
-
-    @property
-    def has_inherited(self) -> bool:
-        """Whether changes of an earlier run may not have been taken yet."""
-        return Origin.INHERITED in (self._doubt, *self._pending.values())
 
     def expect(self, tree: Tree, entries: Iterable[Entry]) -> None:
         """Note the files that the script has just sent, so that the next look notices if a task has changed them."""
@@ -135,11 +135,14 @@ class Changes:
             # No task runs. Forget which names tasks have written and deleted, which only matters while they run.
             self._replica.outputs.clear()
             self.feed.forget_deletions(list(self.feed.deletions()))
+        prefix = self._replica.prefix
+        self._left_open = {path.removeprefix(prefix): is_read for path, is_read in self._marks.left_open().items()}
         with self._replica.tree() as tree:
             try:
                 # A scan examines every file, instead of following events, and only a scan enforces `MAX_FILES`. So if
                 # the records have grown beyond that limit, even an early look scans, in order to report the error.
                 stamps = self._find(tree, scans=not is_early or len(self._records) > trees.MAX_FILES)
+                self._prepare_databases(tree, stamps, is_early=is_early)
             except OSError as error:
                 self._problem = {tree.project.directory: Failure(Cause.OTHER, failure_of(error).text)}
                 return
@@ -148,6 +151,7 @@ class Changes:
             self._fresh = stamps.keys() - self._pending.keys()
             self._pending = {name: self._origin_of(name, stamp) for name, stamp in stamps.items()}
             self._expected.clear()
+            self.feed.forget_closings(except_for=self._pending)
             self._problem = {}
 
             # Describe the changes that are due. `_describe` holds back further files, which it lists in `_open`.
@@ -155,6 +159,39 @@ class Changes:
             due = {name: stamp for name, stamp in stamps.items() if name not in waiting}
             self._describe(tree, due, is_early=is_early)
             self._note_moves(stamps, [*waiting, *self._open])
+
+    def _prepare_databases(self, tree: Tree, stamps: dict[str, Stamp | None], *, is_early: bool) -> None:
+        """Find the databases that results may need, and update the changed ``stamps`` for those that are open."""
+        # Without events, nothing shows whether a finished chunk has written a database.
+        written = self.feed.finished if self.feed.has_events else stamps.keys()
+        self._databases = {}
+        for name in set(map(databases.database_of, {*self._left_open, *written})):
+            stamp = stamps.get(name) or tree.stamp(name)
+            if stamp is None or not databases.may_be_database(stamp) or not tree.project.mirrors(name):
+                continue
+            if databases.is_database(tree.path_of(name)):
+                self._prepare_database(tree, name, stamps, is_early=is_early)
+
+    def _prepare_database(self, tree: Tree, name: str, stamps: dict[str, Stamp | None], *, is_early: bool) -> None:
+        """Make the file of a database complete by itself, and take its open companions out of ``stamps``."""
+        path = tree.path_of(name)
+        companions = [name + suffix for suffix in databases.COMPANIONS if _is_open(tree, name + suffix)]
+        uses_log = f"{name}-wal" in companions and databases.has_log(path)
+        has_all_commits = not uses_log or databases.checkpoint(path)
+        # The stamp comes before the test of the locks. So if the file keeps this stamp, it has a committed state.
+        if (stamp := tree.stamp(name)) is None:
+            return
+        let_a_tick_pass([stamp])
+        is_complete = has_all_commits and not databases.is_being_changed(path)
+        if not (is_complete or is_early):
+            return  # No task runs, so waiting cannot help. The database travels together with its companions.
+        self._databases[name] = is_complete
+        stamps.update(self._differing({name: stamp}) if is_complete else {name: stamp})
+        for companion in companions:
+            if companion in self._records:
+                stamps[companion] = None  # The script's copy belongs to an earlier state, and must go.
+            else:
+                stamps.pop(companion, None)
 
     def _newborn(self, stamps: Mapping[str, Stamp | None]) -> set[str]:
         """Return the changed names that were created after the last chunk ended, and so belong to a running task."""
@@ -206,7 +243,9 @@ class Changes:
         """Return the stamps that differ from their records; None for what is deleted."""
         # Without a scan, the feed examines the names that have had events, and `also` these further names. It needs the
         # digests to notice changes on a tmpfs, where a file can change without getting a new stamp.
-        sight = self.feed.look(tree, self._digests, also=[*self._pending, *self._expected], scans=scans)
+        # A file that was left open may be mapped into memory, and a write through a map causes no event.
+        also = [*self._pending, *self._expected, *filter(tree.project.mirrors, self._left_open)]
+        sight = self.feed.look(tree, self._digests, also=also, scans=scans)
         changed: dict[str, Stamp | None] = {}
         for name, stamp in self._differing(sight.stamps).items():
             if not tree.project.is_repository(name):
@@ -214,7 +253,7 @@ class Changes:
                 continue
             # The name is in the project's `.git`. Its change is reported as a deletion, so that the host gets the
             # script's version again.
-            is_from_earlier_run = self._doubt >= Origin.INHERITED  # See `_doubt`, before the first report.
+            is_from_earlier_run = self._doubt is Origin.INHERITED  # See `_doubt`, before the first report.
             # An earlier run may have left commits, or a lock that would block git, so move its files away. Git's index
             # is not worth keeping, because any `git status` writes it.
             if is_from_earlier_run and stamp.is_file and not name.endswith("/index"):
@@ -260,6 +299,8 @@ class Changes:
         for name, stamp in stamps.items():
             if stamp is None:
                 self._deleted.add(name)
+            elif not self._databases.get(name, True):
+                self._failed[name] = CHANGED
             elif name in before and before[name].stamp == stamp and before[name].digest != UNREAD:
                 self._versions[name] = before[name]  # It is unchanged since the last look.
             elif (ready := self._ready(tree, name, stamp, is_early=is_early)) is not None:
@@ -270,7 +311,10 @@ class Changes:
             is_new_file = stamp.is_file and name not in self._records and name not in before
             try:
                 # On a tmpfs, a stamp does not show every change, so even a new file needs its digest.
-                digest = UNREAD if is_new_file and not tree.is_in_memory(name) else tree.digest(name, stamp)
+                if is_new_file and not tree.is_in_memory(name):
+                    digest = UNREAD
+                else:
+                    digest = tree.digest(name, stamp, may_grow=name not in self._databases)
                 self._versions[name] = self._version(tree, name, stamp, digest)
             except OSError as error:
                 self._failed[name] = failure_of(error)
@@ -288,12 +332,24 @@ class Changes:
                 tree.clean_pages(name)  # so that a later write through a memory map changes the stamp
                 return stamp
             # Take a new stamp, because the look may have seen half a file that has been completed and closed since.
-            if (closed := tree.stamp_if_closed(name)) is None:
-                self._open.append(name)
+            return tree.stamp_if_closed(name) or self._ready_while_open(tree, name, stamp)
         except OSError as error:
             self._failed[name] = failure_of(error)
             return None
-        return closed
+
+    def _ready_while_open(self, tree: Tree, name: str, stamp: Stamp) -> Stamp | None:
+        """Return the stamp of a file that is open for writing, if a result may need the file. Else hold it back."""
+        if name in self._databases:
+            return stamp
+        if name not in self._left_open and name not in self.feed.finished:
+            self._open.append(name)
+            return None
+        may_be_mapped = self._left_open.get(name, True)
+        if may_be_mapped:
+            # After these two steps, in this order, any further write through the map changes the stamp.
+            let_a_tick_pass([stamp])
+            tree.clean_pages(name)
+        return stamp
 
     def _version(self, tree: Tree, name: str, stamp: Stamp, digest: str) -> Version:
         """Describe a changed file for the report, including whether a task has written it or has chosen its mode."""
@@ -354,7 +410,8 @@ class Changes:
         # A report is partial if tasks run, and some pending names are held back or have failed. The script then keeps
         # copies of deleted scratch files, because such a file may be a checkpoint whose successor is held back.
         is_partial = bool(activity.running) and len(origins) > len(versions) + len(deleted)
-        return Report(activity, versions, deleted, self._failed, self._open, scratch, is_partial)
+        awaited = [name for name in {*self._left_open, *self._databases} if name in origins]
+        return Report(activity, versions, deleted, self._failed, self._open, scratch, is_partial, awaited)
 
     def hash(self, tree: Tree, names: Iterable[str]) -> dict[str, str]:
         """Return the digests of reported files. A file that has changed since the report is left out."""
@@ -390,6 +447,7 @@ class Changes:
                 version = self._versions.pop(name)
                 self._replica.index.add_output(name, Record(version.digest, script_stamp, version.stamp, version.mode))
                 self._replica.outputs.add(name)
+        self.feed.forget_closings(except_for=self._pending)
 
     def unfetched(self) -> list[str]:
         """Return the files that have not come back when the host ends."""
@@ -400,6 +458,13 @@ class Changes:
             # which the function returns digests, so this stops reading at `until`.
             tree.renew(stamps, lambda name, stamp: self._digests(name, stamp) if time.monotonic() < until else set())
         return [name for name in self._differing(stamps) if not tree.project.is_repository(name)]
+
+
+def _is_open(tree: Tree, name: str) -> bool:
+    """Return whether a name is a file that a process has open for writing."""
+    with contextlib.suppress(OSError):
+        return tree.stamp_if_closed(name) is None
+    return False
 
 
 def _within(names: Collection[str], tops: set[str]) -> set[str]:

@@ -20,8 +20,8 @@ Further words of this file:
 * A *visit* is the part of a collection that concerns one host, and a ``Remote`` is the connection to that host.
 * The *origin* of a version says why it may be incomplete. A greater origin is less trusted: ``FINISHED`` (nothing has
   failed), ``SUSPECT`` (a task on its host has raised ``OSError``), ``INTERRUPTED`` (a task there was lost),
-  ``REPEATED`` (the task that wrote it has failed, and runs again), ``INHERITED`` (an earlier run of the script has left
-  it), and ``ABANDONED`` (a lost host has returned with it).
+  ``REPEATED`` (the task that wrote it has failed, and runs again), and ``INHERITED`` (an earlier run of the script has
+  left it, or a lost host has returned with it).
 
 What each action does with the change of a host::
 
@@ -79,11 +79,13 @@ from .tree import Attributes, Old, Tree
 log = logging.getLogger("rpcnet.client")
 _NOT_ARRIVED = Failure(Cause.CHANGED, "the equal file of another host has not arrived")
 _NOT_MIRRORED = Failure(Cause.OTHER, "it is not below a path of mirror=")
+_IN_USE = Failure(Cause.OTHER, "a worker keeps changing or locking it; close it in the task, or name it in exclude=")
+_OPEN_HERE = Failure(Cause.OTHER, "the script's machine has its old version open for writing; close it after each use")
 _FILE_DIGEST = re.compile("[0-9a-f]{32}")
 _HERE = "the script's machine"
 _ARRIVING = (Action.FETCH, Action.DISPLACE, Action.KEEP)
 """The actions for which the content of a file must be fetched."""
-_NO_SHARING = (
+NO_SHARING = (
     "Each machine has its own copy of a mirrored file, so a shared database, journal or log cannot work with mirror=. "
     "Give each task its own file, which the script does not create while tasks run, return the data, or use a server"
 )
@@ -130,6 +132,8 @@ class _Visit:
         """The files that have arrived, and wait for their names."""
         self.disputed: set[str] = set()
         """The names with a conflict that is left until no task runs."""
+        self.open_here: set[str] = set()
+        """The disputed names whose only obstacle is that a process on the script's machine has them open."""
         self.held_scratch: list[Held] = []
         """The deleted scratch files that this pass has given to the ledger."""
         self.is_in_environment = functools.cache(self._is_in_environment)
@@ -138,6 +142,12 @@ class _Visit:
     def lacks_files(self) -> bool:
         """Whether the host has changes that do not come back in this pass."""
         return bool(self.report.is_partial or self.failed or self.disputed)
+
+    def awaited(self) -> dict[str, Failure]:
+        """Return why some files for which results wait are not back, if a later pass may bring them."""
+        obstacles = dict.fromkeys(self.open_here, _OPEN_HERE)
+        obstacles |= {name: _IN_USE for name, failure in self.failed.items() if failure.cause is Cause.CHANGED}
+        return {name: obstacles[name] for name in self.report.awaited if name in obstacles}
 
     def order_of_writing(self, name: str) -> tuple[bool, int, int, str]:
         """Return a key that sorts directories first, then files by their change time, and links last.
@@ -184,7 +194,7 @@ class Collection:
         self._ours: dict[str, Ours] = {}
         """What the script's machine has under each changed name."""
         self._inherited: list[str] = []
-        """The lines of the warning about files from an earlier run."""
+        """The files that an earlier run has fetched shortly before it was killed."""
         self.kept: list[_Kept] = []
         """The versions that this pass has put aside."""
         self.failed: dict[Remote, dict[str, Failure]] = {}
@@ -214,7 +224,8 @@ class Collection:
         # clock would leave a stamp unchanged and go unnoticed, so first wait for the next tick.
         let_a_tick_pass(ours.stamp for ours in self._ours.values())
         for_each(answering, self._settle)
-        if self._inherited:  # An earlier run has not ended properly, so it may have left drafts too.
+        if self._inherited or any(kept.origin is Origin.INHERITED for kept in self.kept):
+            # An earlier run has not ended properly, so it may have left drafts too.
             self._remove_abandoned_drafts()
         return self._report()
 
@@ -378,6 +389,8 @@ class Collection:
                     self._visits[host].actions[name] = action
                 elif action is Action.KEEP:
                     self._visits[host].disputed.add(name)
+                    if ours.is_open and ours.digest == changes[host].base_digest:
+                        self._visits[host].open_here.add(name)
 
     def _ask_digests(self, names: Iterable[str], remote: Remote) -> None:
         """Get the digests that a host has left ``UNREAD`` for some names. Drop the changes that it cannot read."""
@@ -412,23 +425,11 @@ class Collection:
                 # If the parent is already known to be missing, the name is free too, and needs no system call.
                 parent = name.rpartition("/")[0]
                 is_parent_missing = parent in stamps and stamps[parent] is None
-                stamp = None if is_parent_missing else tree.stamp(name, if_blocked=OTHER)
-                stamps[name] = OTHER if stamp is None and self._is_unwanted(tree, name) else stamp
+                stamps[name] = None if is_parent_missing else tree.stamp(name, if_blocked=OTHER)
             except OSError as error:
                 self._fail(name, error)
         let_a_tick_pass(stamps.values())  # After this, any further write to these files changes their stamps.
         return stamps
-
-    def _is_unwanted(self, tree: Tree, name: str) -> bool:
-        """Return whether only earlier runs have left a file, and the script has since deleted its directory.
-
-        The script has deleted the directory if the host has a base for it, but the script has no stamp for it.
-        """
-        parent = name.rpartition("/")[0]
-        return all(
-            change.origin is Origin.INHERITED and parent in self._visits[host].remote.bases and not tree.stamp(parent)
-            for host, change in self._changes[name].items()
-        )
 
     def _examine(self, tree: Tree, name: str, stamp: Stamp | None) -> Ours:
         """Describe what the script's machine has under a name, given its stamp, or None if the name is free."""
@@ -531,7 +532,7 @@ class Collection:
     def _keep(self, visit: _Visit, tree: Tree, name: str, blocks: Iterable[memoryview] | None) -> None:
         """Put the version of a host aside. ``blocks`` is the content of a file, or None for a directory or a link."""
         version = visit.versions[name]
-        if version.stamp.is_directory and version.origin >= Origin.INHERITED:
+        if version.stamp.is_directory and version.origin is Origin.INHERITED:
             return  # An old directory is only worth keeping for its files, and putting those aside creates it.
         path = self._ledger.aside.path_for(name, visit.remote.host, is_directory=version.stamp.is_directory)
         if blocks is None:
@@ -565,8 +566,6 @@ class Collection:
         self._ledger.note_arrival(name, version.digest, stamp)
         self._ledger.add(name, Fetched(stamp, version.origin, visit.remote), visit.running, held)
         self._ours[name] = Ours(version.digest, stamp, version.origin, is_fetched=True)
-        if version.origin is Origin.INHERITED and not stamp.is_directory:
-            self._inherited.append(f"{self._project.shown(name)} from {visit.remote.host}")
 
     def _remove_abandoned_drafts(self) -> None:
         """Remove the drafts that an earlier run has left when it was killed, before the script sees them as outputs."""
@@ -606,6 +605,8 @@ class Collection:
         # and about the open files, which have both stayed there.
         remote.disputed = visit.disputed
         remote.open_files = visit.report.open_files
+        remote.awaited = visit.awaited()
+        remote.is_busy = bool(visit.running)
         self.failed[remote] = visit.failed
 
         # `confirm` releases the old versions that no running chunk may need. All reported changes must be back for
@@ -627,13 +628,15 @@ class Collection:
             change: the host's change.
             base: the digest of that content, and the stamp of the script's file.
         """
+        is_earlier_output = change.origin is Origin.INHERITED and change.is_written and base.stamp.is_file
+        if is_earlier_output and self._ledger.fetched(name, base.stamp) is None:
+            # An earlier run has fetched this file, and was killed before it could commit the change.
+            self._inherited.append(self._project.shown(name))
         if change.base is not None and change.base.digest == base.digest:
             return change.base  # If the script has a newer time or mode, the host still has to get that.
         self._ledger.note_arrival(name, base.digest, base.stamp)
-        self._ledger.merged.add(name)  # If tasks have appended to it, the user is warned that equal appends became one.
-        if change.origin is Origin.INHERITED and base.stamp.is_file and self._ledger.fetched(name, base.stamp) is None:
-            # An earlier run has fetched this file, and was killed before it could settle the change.
-            self._inherited.append(self._project.shown(name))
+        if max(change.origin, self._ours[name].origin) <= Origin.SUSPECT:  # Otherwise a retry may have repeated it.
+            self._ledger.merged.add(name)  # If tasks have appended to it, two equal appends have become one.
         return base
 
     # --- messages
@@ -642,14 +645,15 @@ class Collection:
         """Warn of the versions that were put aside for a harmless reason, and return an error for the conflicts."""
         shown = self._project.shown
         if self._inherited:
-            log.warning("files of an earlier run have come back, and may be incomplete:%s", listed(self._inherited))
+            log.warning("an interrupted run has fetched files that may be incomplete:%s", listed(self._inherited))
         abandoned: list[str] = []
         leftovers: list[str] = []
         conflicts: list[str] = []
         for kept in self.kept:
             line = f"{shown(kept.name)} is as on {self._source_of(kept.name)}; "
             line += f"the version of {kept.machine} is {shown(kept.path)}"
-            if kept.origin is Origin.ABANDONED:
+            has_no_rival = self._ours[kept.name].digest in (None, OTHER)
+            if kept.origin is Origin.INHERITED and (has_no_rival or self._is_leftover(kept)):
                 abandoned.append(shown(kept.path))
             elif self._ours[kept.name].is_open:
                 conflicts.append(f"{line} (a process has the file open for writing)")
@@ -658,11 +662,11 @@ class Collection:
             else:
                 conflicts.append(line)
         if abandoned:
-            log.warning("a lost host has left files, which are put aside:%s", listed(abandoned))
+            log.warning("a lost host or an earlier run has left files, which are put aside:%s", listed(abandoned))
         if leftovers:
             log.warning("interrupted tasks have left other versions of files:%s", listed(leftovers))
         problem = f"machines have changed the same files, and all conflicting versions are kept:{listed(conflicts)}"
-        return [f"{problem}\n{_NO_SHARING}"] if conflicts else []
+        return [f"{problem}\n{NO_SHARING}"] if conflicts else []
 
     def _source_of(self, name: str) -> str:
         """Return the machine from which the script's current version of a name has come."""

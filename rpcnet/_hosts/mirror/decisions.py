@@ -60,9 +60,7 @@ class Origin(enum.IntEnum):
     REPEATED = 3
     """A task has begun to write this very file, or has removed it. The task has then failed, and will be retried."""
     INHERITED = 4
-    """No task of this run of the script has made the change: an earlier run has, or somebody has cleaned the cache."""
-    ABANDONED = 5
-    """A lost host still had the version when it reconnected. Its task has failed, or has run again since."""
+    """An earlier run, or a host before it was lost, has left the change. Or somebody has cleaned the host's cache."""
 
 
 class Ours(NamedTuple):
@@ -129,7 +127,7 @@ def _may_remove(ours: Ours, change: Change) -> bool:
     """Return whether one host's change is a reason to remove the script's file."""
     if change.base is None or not change.removes_base:
         return False
-    if change.origin >= Origin.INHERITED:
+    if change.origin is Origin.INHERITED:
         return False  # No task of this run has deleted the file. For example, somebody has cleaned the host's cache.
     if change.origin is Origin.REPEATED:
         return False  # The retry of the task needs its input.
@@ -158,13 +156,10 @@ def _is_candidate(change: Change) -> bool:
     """Return whether a change may become the script's file."""
     if change.digest is None:
         return False
-    if change.origin is Origin.ABANDONED:
-        # The script has gone on without the lost host. Its next stage would take this file for the retry's output.
-        return False
     if change.origin is Origin.INHERITED:
-        # Only a file that an earlier run has really written counts. After a power cut on the host, its copy of an input
-        # may be empty and still have its old time, and that copy must not replace the script's file.
-        return change.is_written
+        # The script has gone on without this file, and would take it for an output of this run, or of a retry. It may
+        # be half written, or the user may have deleted the other outputs of its run since.
+        return False
     return change.is_written or change.has_new_mode or change.digest != change.base_digest
 
 

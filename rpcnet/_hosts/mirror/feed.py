@@ -103,6 +103,10 @@ class Feed:
         """The watch of each *top*, a path that ``mirror=`` lists; None if the path is not a watched directory."""
         self._newborn: set[str] = set()
         """On a host: the files and directories that were created since the bell was last touched."""
+        self._closed: set[str] = set()
+        """On a host: the names that were open for writing, and were closed since the bell was last touched."""
+        self.finished: set[str] = set()
+        """On a host: the names that were closed like that before the bell was touched, so a result may need them."""
         self._deletions: dict[str, None] = {}
         """On a host: the latest names that were deleted or renamed, as an ordered set with the oldest first.
 
@@ -134,6 +138,11 @@ class Feed:
     def is_newborn(self, name: str) -> bool:
         """Return whether a name or a directory above it is known to be newborn, so that no result needs it yet."""
         return bool(self._newborn) and not self._newborn.isdisjoint((name, *parents_of(name)))
+
+    def forget_closings(self, *, except_for: Collection[str]) -> None:
+        """On a host: forget that files were closed, unless their changes have not gone to the script yet."""
+        self._closed = {name for name in self._closed if name in except_for}
+        self.finished = {name for name in self.finished if name in except_for}
 
     def look(self, tree: Tree, digests: Digests, *, also: Iterable[str] = (), scans: bool = False) -> Sight:
         """Return the stamps of all that may have changed since the last look.
@@ -253,17 +262,21 @@ class Feed:
     def _named(self, events: Iterable[Any]) -> Iterator[tuple[str, int]]:
         """Yield the name and the mask of each event about an entry of a watched directory.
 
-        On the way, this updates :attr:`_newborn`, and removes the watches that have ended from :attr:`_directories`.
+        On the way, this updates :attr:`_newborn` and :attr:`finished`, and forgets the watches that have ended.
         """
         for watch, mask, _, entry in events:
             if watch == self._bell:
                 self._newborn.clear()  # A chunk has ended, and its results may need the files created until then.
+                self.finished |= self._closed
+                self._closed.clear()
             elif mask & _IGNORED:  # The watch has ended, for example because its directory was deleted.
                 self._directories.pop(watch, None)
             elif entry and watch in self._directories:
                 name = f"{self._directories[watch]}/{entry}"
                 if mask & _CREATE and self._bell is not None:
                     self._newborn.add(name)
+                if mask & _CLOSE_WRITE and self._bell is not None:
+                    self._closed.add(name)
                 yield name, mask
 
     def _replaced_tops(self, tree: Tree) -> Iterator[str]:

@@ -110,7 +110,7 @@ class Ledger:
         self.merged: set[str] = set()
         """The files to which several machines have given the same new content in this round.
 
-        When the round ends, ``outputs.py`` warns if tasks have appended to one of them.
+        When the round ends, the executor raises an error if tasks have appended to one of them.
         """
         self._lock = threading.RLock()
         """Guards the containers below. :meth:`flush` does not hold it while it waits for the disk."""

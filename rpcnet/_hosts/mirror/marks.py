@@ -24,6 +24,9 @@ marks, the agent derives the *origin* of a change, which says how likely the cha
 * If the host has copies of the script's files, the bell is their root directory. So the bell has the same clock as the
   files, and its inotify event is in order with theirs. If the host works *in place*, in the script's own directory, the
   bell is ``MARKS.bell``.
+* Before it rings, a process lists the copies that it still has open for writing. The agent holds back other open files,
+  but the chunk's results need these.
+* In the other direction, the agent lists the *outdated* copies, whose newer versions the script could not send.
 * The clock of the file system advances in steps of at most ``TICK`` seconds, so closer times cannot be told apart.
 """
 
@@ -36,11 +39,13 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
 
+from . import system
 from .births import add_birth, add_path, change_time, read_paths
 from .decisions import Origin
-from .stamps import TICK
+from .stamps import NEVER, TICK, Stamp
 
 # The suffixes of files beside the directory of marks.
 _ENDED = ".ended"  # the mark of the latest chunk that has ended well
@@ -50,12 +55,22 @@ _BELL = ".bell"  # the bell of a host that works in place
 _BIRTHS = ".births"
 _DISCARDS = ".discards"  # the list of files that their own tasks have created and removed
 _TAKEN = ".taken"  # that list, after the agent has taken it
+_LEFT_OPEN = ".open"  # a directory with the notes of `Marker.note_open_files`, by process id
+_OUTDATED = ".outdated"
 _SEPARATED = ".separated"  # exists if processes must pause between chunks
 
 _NEARLY_FULL_BYTES = 64 << 20
 _MAX_CAUSES = 20
 _KILL_TIMEOUT = 10.0
 """A task that was cancelled goes on writing until its process is killed, usually after a second."""
+
+
+class OutdatedCopy(NamedTuple):
+    """A file of which the script has a newer version than the host."""
+
+    stamp: str
+    """The stamp of the old copy; ``NEVER`` if the host has no copy."""
+    error: str
 
 
 class Marker:
@@ -78,6 +93,8 @@ class Marker:
         """When this process last rang the bell, by ``time.monotonic()``. The initial value avoids a first wait."""
         self._began_at = 0
         """When the current chunk began, in nanoseconds of the wall clock."""
+        self._left_open: dict[str, bool] = {}
+        """The latest note of :meth:`note_open_files`."""
         self.is_running = False
         """Whether a chunk runs. The hooks in the executor's ``announcer.py`` ignore what happens between chunks."""
 
@@ -133,11 +150,23 @@ class Marker:
         with contextlib.suppress(OSError):
             # By path: the modification time of a begun file, or None for a removed file.
             notes = dict.fromkeys(removed) | {path: _modified(path) for path in begun if os.path.exists(path)}
-            # Write a draft and rename it, so that the agent never reads half of a note.
-            draft = f"{self._directory}{_BEGUN}-{os.getpid()}"
-            with open(draft, "w", encoding="ascii") as file:
-                json.dump(notes, file)
-            os.rename(draft, f"{self._directory}{_BEGUN}/{os.path.basename(self._mark)}")
+            _write_note(self._directory, f"{_BEGUN}/{os.path.basename(self._mark)}", notes)
+
+    def note_open_files(self) -> None:
+        """Name the copies that this process has open for writing. Call this just before :meth:`end`."""
+        if not self._bell:
+            return  # In place, the script sees the files themselves.
+        left_open = system.files_open_for_writing("self", below=self._bell)
+        if left_open != self._left_open:
+            with contextlib.suppress(OSError):
+                _write_note(self._directory, f"{_LEFT_OPEN}/{os.getpid()}", left_open)
+                self._left_open = left_open
+
+    def outdated(self) -> dict[str, OutdatedCopy]:
+        """Return the copies that tasks must not read, by path."""
+        if not os.access(self._directory + _OUTDATED, os.F_OK):
+            return {}
+        return {path: OutdatedCopy(*fields) for path, fields in _read_note(self._directory + _OUTDATED).items()}
 
     def end(self, *, has_raised: bool = False) -> None:
         """Mark the end of a chunk. ``has_raised`` says whether it ended with an error that may have cut a file."""
@@ -159,6 +188,13 @@ def ring(bell: str) -> None:
         os.utime(bell)
 
 
+def stamp_at(path: str) -> Stamp:
+    """Return the stamp of a path; ``NEVER`` if it does not exist."""
+    with contextlib.suppress(OSError):
+        return Stamp.of(os.lstat(path))
+    return NEVER
+
+
 def last_ring(bell: str) -> int:
     """Return when the last chunk has ended, in nanoseconds, by the same clock as the times of the files."""
     return os.stat(bell).st_ctime_ns
@@ -172,6 +208,7 @@ class Marks:
         os.mkdir(directory)
         os.mkdir(directory + _BEGUN)
         os.mkdir(directory + _BELL)
+        os.mkdir(directory + _LEFT_OPEN)
         self._dead: set[str] = set()
         """The marks of dead processes that :meth:`births` has already seen."""
 
@@ -196,6 +233,26 @@ class Marks:
     def take_ended(self) -> bool:
         """Like :meth:`has_ended`, but reset the answer."""
         return _remove(self._directory + _ENDED)
+
+    def left_open(self) -> dict[str, bool]:
+        """Return the paths that finished chunks have left open for writing, each with whether it is open to read."""
+        paths: dict[str, bool] = {}
+        for process in os.listdir(self._directory + _LEFT_OPEN):
+            note = f"{self._directory}{_LEFT_OPEN}/{process}"
+            if not _is_alive(process):
+                _remove(note)
+                continue
+            for path, is_read_too in _read_note(note).items():
+                paths[path] = is_read_too or paths.get(path, False)
+        return paths
+
+    def set_outdated(self, errors: Mapping[str, str]) -> None:
+        """Replace the list of outdated copies, given the error for a task that opens each path."""
+        if errors:
+            copies = {path: OutdatedCopy(stamp_at(path), error) for path, error in errors.items()}
+            _write_note(self._directory, _OUTDATED, copies)
+        else:
+            _remove(self._directory + _OUTDATED)
 
     def discards(self) -> set[str]:
         """Return the paths that their own tasks have removed since :meth:`take_discards`."""
@@ -268,11 +325,25 @@ class Marks:
         notes: dict[str, int | None] = {}
         directory = self._directory + _BEGUN
         for name in os.listdir(directory):
-            with open(f"{directory}/{name}", encoding="ascii") as file:
-                notes |= json.load(file)
-            os.unlink(file.name)
+            notes |= _read_note(f"{directory}/{name}")
+            os.unlink(f"{directory}/{name}")
         # A removed file has the note None, and `_modified` returns None for as long as the file is missing.
         return [path for path, modified in notes.items() if _modified(path) == modified]
+
+
+def _write_note(directory: str, suffix: str, note: Mapping[str, object]) -> None:
+    """Write a file beside the directory of marks. It is renamed from a draft, so that nobody reads half of it."""
+    draft = f"{directory}.draft-{os.getpid()}"
+    with open(draft, "w", encoding="ascii") as file:
+        json.dump(note, file)
+    os.rename(draft, directory + suffix)
+
+
+def _read_note(path: str) -> dict[str, Any]:
+    """Return the content of a note; nothing if it has just been removed."""
+    with contextlib.suppress(FileNotFoundError), open(path, encoding="ascii") as file:
+        return dict(json.load(file))
+    return {}
 
 
 def _modified(path: str) -> int | None:

@@ -61,7 +61,7 @@ class Look(NamedTuple):
     is_early: bool
     """Whether tasks may be running. The report then holds back the files that those tasks may still be working on:
 
-    * the files that are open for writing;
+    * the files that are open for writing, unless a finished chunk has closed them before, or has left them open;
     * the files that were created after the latest chunk ended. Each worker process announces the end of its chunks.
     """
     follows_crash: bool = False
@@ -120,6 +120,11 @@ class Report(NamedTuple):
     """
     is_partial: bool = False
     """Whether some changes wait for a later report, because running tasks have just made them or still write them."""
+    awaited: Sequence[str] = ()
+    """The changed files without which no result is delivered, even if later tasks keep changing them.
+
+    These are the files that finished chunks have left open, and the databases that such chunks have written.
+    """
 
 
 class ListUsed(NamedTuple):
@@ -199,17 +204,6 @@ class Settle(NamedTuple):
 class Commit(NamedTuple):
     """Says that the script has flushed the settled files to its disk, so they would survive a power cut there."""
 
-    is_last: bool
-    """Whether no further commit follows in this run.
-
-    This decides what the script does with the unfetched files of a host that is lost and then reconnects:
-
-    * Lost before the last commit: the script does not use the files. Each successful task's files have come back with
-      its result, so the remaining files belong to tasks that have failed or have run again.
-    * Lost after the last commit: the files are valid outputs. An exiting worker process may have written them, for
-      example.
-    """
-
 
 class Remove(NamedTuple):
     """Names what the script no longer has, children first."""
@@ -251,13 +245,20 @@ class Append(NamedTuple):
     """The digest of the appended bytes alone."""
 
 
+class Outdated(NamedTuple):
+    """Names all files whose latest version could not be sent. A task that opens one of them gets an error."""
+
+    errors: Mapping[str, str]
+    """The text of the error, by name."""
+
+
 class Answer(NamedTuple):
     """The response to any request that has no response type of its own."""
 
     failed: Mapping[str, Failure] = {}
 
 
-Request: TypeAlias = Look | ListUsed | ListBirths | Hash | Fetch | Settle | Commit | Remove | Store | Append
+Request: TypeAlias = Look | ListUsed | ListBirths | Hash | Fetch | Settle | Commit | Remove | Store | Append | Outdated
 _REQUESTS = {kind.__name__: kind for kind in typing.get_args(Request)}
 
 

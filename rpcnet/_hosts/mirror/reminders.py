@@ -2,9 +2,9 @@
 
 The *script* is the user's program. A *host* is another machine that runs its tasks, whose files are copied back.
 
-The next run with the same host fetches such files. But if the next run does not use that host, the files would be
-forgotten. So before a host gets tasks, the script writes a note into its own cache, and removes the note when all files
-are back. The script holds a lock on the note, so an unlocked note belongs to a run that has ended early.
+The next run with the same host fetches such files, and puts them aside. But if the next run does not use that host, the
+files would be forgotten. So before a host gets tasks, the script writes a note into its own cache, and removes the note
+when all files are back. The script holds a lock on the note, so an unlocked note belongs to a run that has ended early.
 """
 
 from __future__ import annotations

@@ -78,6 +78,12 @@ class Remote:
         """
         self.open_files: Sequence[str] = ()
         """The files that the host has last held back, because they are open for writing."""
+        self.awaited: Mapping[str, Failure] = {}
+        """The files for which results wait, and which the latest fetch could not bring; see ``Report.awaited``."""
+        self.is_busy = False
+        """Whether tasks were running on the host during the latest fetch."""
+        self.outdated: Mapping[str, str] = {}
+        """The files of which the host knows that the script has a newer version, each with the reason."""
         self.receipt = Receipt()
         """Up to which moment the host's files have come back."""
         self.uncommitted_since: float | None = None

@@ -38,6 +38,7 @@ from xxhash import xxh3_128
 from rpcnet._hosts.keeper.copies import is_copied
 from rpcnet._hosts.project import Project, is_within
 
+from . import databases
 from .drafts import PARTIAL
 from .failures import HELD, Cause, Failure, Refused, failure_of
 from .index import Index, Record
@@ -86,12 +87,20 @@ class Replica:
                 if (stamp := self._replaceable(tree, name, is_early=request.is_early)) is not None:
                     if stamp.is_directory:
                         self._empty(tree, name)
+                    elif databases.may_be_database(stamp) and databases.is_database(tree.path_of(name)):
+                        self._remove_companions(tree, name)
                     tree.remove(name, Old(stamp))
                 self.index.remove(name)
                 self._disown(name)
             except OSError as error:
                 failed[name] = failure_of(error)
         return failed
+
+    def _remove_companions(self, tree: Tree, database: str) -> None:
+        """Remove the journal and the log of an open database, which the script has never got."""
+        for name in (database + suffix for suffix in databases.COMPANIONS):
+            if name not in self.index.records and (stamp := tree.stamp(name)) is not None and stamp.is_file:
+                tree.remove(name, Old(stamp))
 
     def _disown(self, name: str) -> None:
         """Stop treating a name and its directory as outputs of tasks, because the script has just changed the name.

@@ -6,8 +6,8 @@ executor ensures both with a :class:`Mirror`. A *round* lasts from the first tas
 result:
 
 1. ``begin_round`` scans the script's files, and sends all changes.
-2. While tasks run, ``send_changes`` runs before newly submitted tasks start, and ``fetch_early`` runs before a result
-   is delivered. Both are *early* transfers: they leave out what running tasks are still working on.
+2. While tasks run, ``send_changes`` runs before newly submitted tasks start, and ``fetch_for_results`` runs before a
+   result is delivered. Both are *early* transfers: they leave out what running tasks are still working on.
 3. ``end_round`` fetches all the rest, and reports the conflicts.
 
 The steps 1 and 3 block the executor. Step 2 runs in background threads, and the executor follows it by *moments*, which
@@ -37,6 +37,8 @@ The rules of this file:
   forwarded when a second ``map`` is submitted. :meth:`Mirror.note_submission` records which outputs are needed.
 * A host holds back a new file of a running task, because it may be a scratch file. For hosts that work in place, that
   decision depends on whether a batch has begun since the receiver last got files; see ``in_place.py``.
+* A file that is in use on either side does not stop other work. If it is an input, its copy on a host is *outdated*,
+  and only the tasks that open it fail. If it is an output that a task has left open, its host's results wait for it.
 * A host that joins during a round first hands over the files that it still has from an earlier connection, and gets the
   script's files. Only then does it get a task.
 * To avoid deadlocks, a thread takes the round lock before the locks of hosts, and only the holder of the round lock
@@ -56,17 +58,20 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from rpcnet._hosts.project import Project
 from rpcnet._util.log_text import on_one_line
 
-from .collection import Collection
+from . import databases
+from .collection import NO_SHARING, Collection
 from .decisions import Origin
 from .errands import Errand
 from .failures import Cause, Failure, failure_of, listed
 from .in_place import HostsInPlace
 from .ledger import Ledger
 from .link import Link
-from .messages import Commit, Look
+from .marks import stamp_at
+from .messages import Commit, Look, Outdated
 from .reminders import Reminders
 from .remote import Receipt, Remote, for_each
 from .sending import Failures, Sender
+from .tree import MAX_FILES
 
 log = logging.getLogger("rpcnet.client")
 _ATTEMPTS = 3
@@ -88,8 +93,16 @@ _IN_USE = (Cause.CHANGED, Cause.HELD, Cause.LOCKED)
 ``CHANGED``: the file changed while it was copied. ``HELD``: the receiving host has a change of its own, which must be
 fetched first. ``LOCKED``: a process has locked the file.
 
-``send_changes`` tolerates them, because a task that needs such a file would have a race on one machine too.
+``send_changes`` tolerates them, because most tasks do not need such a file. A change that is ``HELD`` ends as a
+conflict, unless it is a scratch file. The other two causes make the host's copy outdated.
 """
+_IN_LOG = Failure(Cause.LOCKED, "its latest commits are only in its write-ahead log; close the database first")
+_RETRY_INTERVAL = 0.05
+"""Seconds between two attempts to copy a file that is in use."""
+_LOCK_TIMEOUT = 1.0
+"""Seconds for which a sending waits for a new lock, because the script may only be committing a transaction."""
+_AWAITED_TIMEOUT = 5.0
+"""Seconds for which results wait for a file that is in use, counted from when no task runs on its host."""
 
 
 class Mirror:
@@ -167,8 +180,6 @@ class Mirror:
         """The hosts whose files were all back when the mirror was closed."""
         self._postponed: list[str] = []
         """The problems that describe the conflicts of this round. They are only returned at the end of the round."""
-        self._has_warned_of_use = False
-        """Whether :meth:`_warn_of_use` has logged its warning, which it only does once."""
 
     def _connected(self) -> list[Remote]:
         return [remote for remote in self.remotes.values() if not remote.link.is_closed]
@@ -223,7 +234,7 @@ class Mirror:
             return [_unlisted(error)]
         if _hosts_with(failures, Cause.NO_ROOM):
             self._free(remote)  # The host gets no task after this problem, so its partial copy is of no use.
-        self._warn_of_use(failures)
+        self._mark_outdated([remote], failures)
         if stop.is_set():
             return []  # The round or the mirror ends, which has interrupted the transfer.
         # Unlike in `send_changes`, HELD is a problem. No task runs on this host, and its changes were just fetched.
@@ -288,7 +299,7 @@ class Mirror:
     def open(self) -> list[str]:
         """Start the mirror, and fetch the outputs that earlier runs have left on the hosts. Return the problems.
 
-        This happens before any task is submitted, because a script may skip the tasks whose outputs exist.
+        Those outputs are only kept aside, because a script may skip the tasks whose outputs exist.
         """
         self._sending.start()
         with self._all_hosts() as remotes:
@@ -336,6 +347,7 @@ class Mirror:
         except OSError as error:
             return [_unlisted(error)]
         self._leave_out_full(failures)
+        self._mark_outdated(self._receivers(), failures)
         return self._not_sent(failures, tolerated=())
 
     def end_round(self) -> list[str]:
@@ -352,6 +364,7 @@ class Mirror:
             # Forget which outputs were held back. `release` returns their names for sending, but the next round scans
             # and sends everything anyway.
             self._sender.outputs_in_place.release(self.ledger.now())
+            self._sender.left_open_in_place.clear()
             return problems
 
     def _fetch_all(self, remotes: list[Remote], *, expects_leftovers: bool) -> list[str]:
@@ -377,6 +390,19 @@ class Mirror:
         self._postponed = []
         return list(dict.fromkeys(conflicts + problems))  # without duplicates
 
+    def merged_appends(self, appended: set[str]) -> list[str]:
+        """After a round, return a problem if several hosts have appended equal text to one of the ``appended`` files.
+
+        Their copies are equal, so this is not a conflict for the mirror. But the script has got the text only once.
+        """
+        merged = appended & self.ledger.merged
+        # An empty file that is opened for appending is just a lock.
+        names = [self.project.shown(name) for name in merged if stamp_at(name).size]
+        if not names:
+            return []
+        problem = f"machines have appended the same text to files, which now have it only once:{listed(names)}"
+        return [f"{problem}\n{NO_SHARING}"]
+
     def _left_behind(self, remote: Remote) -> list[str]:
         """Warn of the files that were still open on a lost host. Return a problem if it had disputed files."""
         where = f"They are in {remote.place}, until the next run with that host fetches them"
@@ -394,7 +420,7 @@ class Mirror:
             for part in (self._reminders, self._sender, self.ledger):
                 parts.callback(part.close)
             # `end_round` takes the same locks again, which is possible because they are reentrant.
-            problems = self.end_round() + self._commit(remotes, is_last=True)
+            problems = self.end_round() + self._commit(remotes)
             self._settled = [remote for remote in self._connected() if remote not in self._needs_fetch]
             return problems
 
@@ -417,7 +443,7 @@ class Mirror:
         """
         return [
             f"{on_one_line(name)} was still written when the workers ended, and is complete only in {remote.place}. "
-            "The next run fetches it; close each file before its task returns"
+            "Close or flush each file before its task returns"
             for remote in self._settled
             if (name := remote.link.take_last_words())
         ]
@@ -436,8 +462,13 @@ class Mirror:
             self._batches += 1
         return self.ledger.now()
 
-    def note_outputs_in_place(self, stamps: Mapping[str, str]) -> None:
-        """Note the outputs that tasks have written in place, by name. They are not sent until a later batch begins."""
+    def note_outputs_in_place(self, stamps: Mapping[str, str], left_open: Iterable[str]) -> None:
+        """Note the outputs that a chunk has written in place, by name. They are not sent until a later batch begins.
+
+        ``left_open`` has the files that its worker still has open. They are sent, unlike other files that are open.
+        """
+        if len(self._sender.left_open_in_place) < MAX_FILES:
+            self._sender.left_open_in_place.update(left_open)
         self._sender.outputs_in_place.add(stamps, self.ledger.now())
 
     def request_sending(self, moment: int) -> None:
@@ -477,14 +508,47 @@ class Mirror:
             if holding := _hosts_with(failures, Cause.HELD):
                 # These hosts have changes of their own in the way, such as what a failed task has left. Fetch them
                 # first.
-                for_each(holding, self.fetch_early)
+                for_each(holding, self._fetch_early)
+                failures = _attempts(send)
+            until = time.monotonic() + _LOCK_TIMEOUT
+            while _has_new_locks(failures) and time.monotonic() < until and not self._ending.wait(_RETRY_INTERVAL):
                 failures = _attempts(send)
         except OSError as error:
             self.sent = Receipt(moment, _unlisted(error))
             return
         self._leave_out_full(failures)
-        self._warn_of_use(failures)
+        self._mark_outdated(self._receivers(), failures)
         self.sent = Receipt(moment, "\n".join(self._not_sent(failures, tolerated=_IN_USE)))
+
+    def _mark_outdated(self, remotes: Sequence[Remote], failures: Failures) -> None:
+        """Tell some hosts which of their copies are outdated after a sending. This may add to its ``failures``."""
+        # If `mirror=` lists a database itself, its log does not travel, and a commit to the log changes no stamp.
+        in_log = {name: _IN_LOG for name in self.project.mirrored if databases.has_log(name)}
+
+        def mark(remote: Remote) -> None:
+            failures[remote] = in_log | failures.get(remote, {})
+            errors = self._errors_of_outdated(remote, failures[remote])
+            if errors == remote.outdated:
+                return
+            with remote.lock:
+                refusal = remote.ask(Outdated(errors))
+            failures[remote] |= refusal
+            if not refusal:
+                remote.outdated = errors
+
+        for remote in remotes:
+            for_each([remote], mark)  # With one host, this stays in the thread that may hold the host's lock.
+
+    def _errors_of_outdated(self, remote: Remote, failed: Mapping[str, Failure]) -> dict[str, str]:
+        """Return the errors for the tasks that open the files which a host has not received, by name."""
+        errors = {}
+        for name, failure in failed.items():
+            if failure.cause in (Cause.CHANGED, Cause.LOCKED):
+                text = f"{remote.host} lacks the latest version of {self.project.shown(name)}: {failure.text}"
+                errors[name] = text
+                if name.endswith("-wal"):  # The log has the latest commits of its database.
+                    errors[databases.database_of(name)] = text
+        return errors
 
     # --- while tasks run: fetching
 
@@ -504,19 +568,45 @@ class Mirror:
         """In the thread of a host: fetch, unless its receipt already covers the requested moment."""
         try:
             if remote.receipt.moment < moment:
-                self.fetch_early(remote)
+                self.fetch_for_results(remote)
         except Exception as error:  # such as MemoryError; no result may wait forever
             log.exception("the mirror has failed")
             remote.receipt = Receipt(self.ledger.now(), f"the mirror has failed: {error!r}")
         self.on_receipt()
 
-    def fetch_early(self, remote: Remote) -> None:
-        """Fetch from a host while tasks run, and renew its receipt.
+    def fetch_for_results(self, remote: Remote) -> None:
+        """Fetch from a host while tasks run, until the files of its finished tasks are back, and renew its receipt.
 
-        Files that are still open stay on the host. So do *disputed* files, of which another machine has a conflicting
-        version; the end of the round decides about those.
+        A later task may keep changing an *awaited* file, such as the database of its worker. Then the results wait.
+        That ends at the latest when the executor pauses the host, because too many of its results are waiting.
         """
         moment = self.ledger.now()
+        failed = self._fetch_early(remote)
+        awaited = remote.awaited
+        until = time.monotonic() + _AWAITED_TIMEOUT
+        while failed is not None and awaited and time.monotonic() < until:
+            if self._closing.wait(_RETRY_INTERVAL):
+                return
+            failed = self._fetch_early(remote)
+            # A file that has arrived in any attempt is recent enough for the moment of this receipt.
+            awaited = {name: failure for name, failure in remote.awaited.items() if name in awaited}
+            if remote.is_busy:
+                until = time.monotonic() + _AWAITED_TIMEOUT
+        if failed is None:
+            return  # The host is lost or the round has ended, so no receipt is due.
+        # Any other file that changes all the time, such as a progress file, must not make the result fail. Reading it
+        # would be a race on one machine too.
+        problems = self._not_fetched(remote, {**failed, **awaited}, tolerated=[Cause.CHANGED])
+        with remote.lock:
+            # Another thread may have given a later receipt.
+            remote.receipt = max(remote.receipt, Receipt(moment, "\n".join(problems)))
+
+    def _fetch_early(self, remote: Remote) -> dict[str, Failure] | None:
+        """Fetch from a host while tasks run. Return the failed files; None if the host or the round is gone.
+
+        Files that only running tasks have open stay on the host. So do *disputed* files, of which another machine has a
+        conflicting version; the end of the round decides about those.
+        """
         failed = self._collect_early(remote)
         disputed_at_first = remote.disputed  # A second fetch assigns a new set, and does not change this set.
         if disputed_at_first - remote.confirmed_disputes:
@@ -527,15 +617,7 @@ class Mirror:
             failed = self._collect_early(remote)
         # Do not ask the other hosts again for the conflicts that have remained.
         remote.confirmed_disputes = disputed_at_first & remote.disputed
-        if failed is not None:  # None means that the host is lost or the round has ended, so no receipt is due.
-            # A file that changes all the time, such as a progress file, must not make the result fail. Such files are
-            # only logged, and all other failures go into the receipt. `_lines` takes the causes to leave out.
-            changing = self._lines(failed, tolerated=set(Cause) - {Cause.CHANGED})
-            if changing:
-                log.info("files that running tasks keep changing will come back later:%s", listed(changing))
-            receipt = Receipt(moment, "\n".join(self._not_fetched(remote, failed, tolerated=[Cause.CHANGED])))
-            with remote.lock:
-                remote.receipt = max(remote.receipt, receipt)  # Another thread may have given a later receipt.
+        return failed
 
     def _collect_early(self, remote: Remote) -> dict[str, Failure] | None:
         """Fetch from one host during a round. Return the failed files; None if the host or the round is gone."""
@@ -575,14 +657,11 @@ class Mirror:
 
         return _attempts(collect)
 
-    def _commit(self, remotes: Iterable[Remote], *, is_last: bool = False) -> list[str]:
-        """Flush the fetched files, and tell the hosts that these files are safe. Return the problems.
-
-        ``is_last`` also tells the hosts that no further commit follows in this run.
-        """
+    def _commit(self, remotes: Iterable[Remote]) -> list[str]:
+        """Flush the fetched files, and tell the hosts that these files are safe. Return the problems."""
 
         def commit(remote: Remote) -> None:
-            remote.ask(Commit(is_last))
+            remote.ask(Commit())
             remote.uncommitted_since = None
 
         try:
@@ -593,17 +672,6 @@ class Mirror:
         return []
 
     # --- messages
-
-    def _warn_of_use(self, failures: Failures) -> None:
-        """Warn once of files that could not be sent because they are locked or keep changing."""
-        causes = [Cause.LOCKED]
-        if not self._in_place():  # Tasks that work in place change files all the time.
-            causes.append(Cause.CHANGED)
-        # `_lines` takes the causes to leave out, so it gets all other causes.
-        lines = {line for failed in failures.values() for line in self._lines(failed, set(Cause).difference(causes))}
-        if lines and not self._has_warned_of_use:
-            self._has_warned_of_use = True
-            log.warning("files that are in use have not gone out, so tasks see older versions:%s", listed(lines))
 
     def _not_sent(self, failures: Failures, tolerated: Sequence[Cause]) -> list[str]:
         """Return one problem for each host that has not received some files, ignoring the tolerated causes."""
@@ -642,6 +710,15 @@ def _attempts(transfer: Callable[[], Failures], limit: int = _ATTEMPTS) -> Failu
 def _hosts_with(failures: Failures, cause: Cause) -> list[Remote]:
     """Return the hosts on which at least one file has failed with the given cause."""
     return [remote for remote, failed in failures.items() if any(failure.cause is cause for failure in failed.values())]
+
+
+def _has_new_locks(failures: Failures) -> bool:
+    """Return whether a file has failed because of a lock, and is not known to be outdated yet."""
+    return any(
+        failure.cause is Cause.LOCKED and name not in remote.outdated
+        for remote, failed in failures.items()
+        for name, failure in failed.items()
+    )
 
 
 def _unlisted(error: OSError) -> str:

@@ -82,6 +82,8 @@ class Sender:
         self._feed: Feed | None = None
         self.outputs_in_place = OutputsInPlace()
         """The files that tasks have written in place. They are held back until a later task may need them."""
+        self.left_open_in_place: set[str] = set()
+        """The files that finished tasks have left open in place. A later task may need them as they are."""
 
     def close(self) -> None:
         if self._feed is not None:
@@ -165,7 +167,8 @@ class Sender:
                 # The next sending checks these names again, whatever happens here.
                 remote.unchecked.update(differences)
                 if in_place.hosts:  # Hold back the files that their tasks are still writing, or may delete again.
-                    differences = _without(differences, unfinished_files(self._project, remote))
+                    unfinished = unfinished_files(self._project, remote) - self.left_open_in_place
+                    differences = _without(differences, unfinished)
                     differences = _without(differences, in_place.scratch_files(differences, remote))
                 failures[remote] = transfer.update(remote, differences)
 

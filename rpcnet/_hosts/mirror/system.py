@@ -42,17 +42,18 @@ def is_local(device: int) -> bool:
     return _file_system(device) in _LOCAL
 
 
-def files_open_for_writing(process: str | None = None) -> dict[str, bool]:
+def files_open_for_writing(process: str | None = None, *, below: str = "") -> dict[str, bool]:
     """Return the paths that are open for writing, each with whether it is open for reading too.
 
     Args:
         process: a name in ``/proc``, such as ``"self"``; None for all processes.
+        below: the directory to which the search is limited.
     """
     paths: dict[str, bool] = {}
     if process is None:
         with contextlib.suppress(OSError):
             for pid in filter(str.isdigit, os.listdir("/proc")):
-                for path, is_read_too in files_open_for_writing(pid).items():
+                for path, is_read_too in files_open_for_writing(pid, below=below).items():
                     paths[path] = is_read_too or paths.get(path, False)
         return paths
     with contextlib.suppress(OSError), os.scandir(f"/proc/{process}/fd") as descriptors:
@@ -60,7 +61,7 @@ def files_open_for_writing(process: str | None = None) -> dict[str, bool]:
             with contextlib.suppress(OSError):
                 path = os.readlink(descriptor)
                 # The permissions of the link in /proc show how the file was opened.
-                if path.startswith("/") and (mode := os.lstat(descriptor).st_mode) & stat.S_IWUSR:
+                if path.startswith(f"{below}/") and (mode := os.lstat(descriptor).st_mode) & stat.S_IWUSR:
                     paths[path] = bool(mode & stat.S_IRUSR) or paths.get(path, False)
     return paths
 

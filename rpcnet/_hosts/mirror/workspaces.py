@@ -9,22 +9,7 @@ a file that a task has written. A workspace has the mirrored files, and these sm
 * ``used`` is touched by each keeper that takes the workspace. A workspace that was not used for 30 days is emptied.
 * ``unfetched`` exists until a keeper has seen that all outputs are back. Such workspaces are taken first, so that those
   outputs are fetched.
-* ``delivering`` tells a keeper whether the files that its predecessor has left unfetched are outputs; see below.
 * ``identity`` has random bytes, and ``notices`` has warnings for the next run; see the methods of :class:`Workspace`.
-
-During a run, the script fetches the outputs of each task together with the task's result, and ``delivering`` exists.
-Suppose that the connection to the host is lost at that time. What the remaining files mean depends on who comes next:
-
-* If the same script reconnects, it has the outputs of all tasks that have succeeded. The remaining files belong to
-  tasks that have failed or have run again, so they must not count as outputs.
-* If another run takes the workspace, it knows nothing about those tasks, and must fetch the files as outputs.
-
-So the marker ``delivering`` must only be valid for the very next keeper. It contains a modification time, and is
-*valid* while ``used`` still has that time. A keeper that takes the workspace (:func:`take_workspace`):
-
-1. notes whether the marker is valid, and ignores it unless this keeper's script has had the workspace before;
-2. touches ``used``, which invalidates the marker;
-3. writes the marker again with the new time if it has counted in step 1, and otherwise removes it.
 
 A workspace belongs to one project and one entry of ``hosts``, which together form its *key*. It is used by one keeper
 at a time, so a second script with the same key gets the workspace with the next number.
@@ -55,8 +40,6 @@ class Workspace(NamedTuple):
     lock: IO[bytes]
     was_released: bool
     """Whether its last keeper has released it before ending, or there was no earlier keeper."""
-    was_delivering: bool
-    """Whether the same script has had the workspace before, and its marker ``delivering`` is still valid."""
 
     def identity(self) -> str:
         """Return a text that differs from that of any other workspace, also one with this path on a new machine."""
@@ -64,16 +47,6 @@ class Workspace(NamedTuple):
         if not (path.exists() and path.stat().st_size):
             path.write_bytes(os.urandom(16))
         return path.read_bytes().hex()
-
-    def mark_delivering(self, *, is_delivering: bool) -> None:
-        """Create or remove the marker ``delivering``."""
-        path = self.directory / "delivering"
-        # An error is harmless: a host that returns then hands over all its files, which loses nothing.
-        with contextlib.suppress(OSError):
-            if not is_delivering:
-                path.unlink()
-            elif not _is_delivering(self.directory):
-                path.write_bytes(_time_of_use(self.directory))
 
     def mark_fetched(self) -> None:
         (self.directory / "unfetched").unlink(missing_ok=True)
@@ -103,11 +76,7 @@ def take_workspace(cache: Path, key: str, preferred: str) -> Workspace:
     for name in names:
         (cache / name).mkdir(mode=0o700, exist_ok=True)
         if (workspace := _try_to_take(cache / name)) is not None:
-            if name != preferred:  # The marker `delivering` is from another run, so it does not count.
-                workspace = workspace._replace(was_delivering=False)
-            # This invalidates the marker, so the next line renews or removes it.
             (workspace.directory / "used").touch()
-            workspace.mark_delivering(is_delivering=workspace.was_delivering)
             with contextlib.suppress(OSError):  # a full disk must not keep outputs from leaving it
                 (workspace.directory / "unfetched").touch()
             return workspace
@@ -139,18 +108,7 @@ def _try_to_take(directory: Path) -> Workspace | None:
             except FileNotFoundError:
                 return None
         stack.pop_all()
-        return Workspace(directory, lock, was_released, _is_delivering(directory))
-
-
-def _is_delivering(directory: Path) -> bool:
-    """Return whether a workspace has a valid marker ``delivering``."""
-    with contextlib.suppress(OSError):
-        return (directory / "delivering").read_bytes() == _time_of_use(directory)
-    return False
-
-
-def _time_of_use(directory: Path) -> bytes:
-    return b"%d" % (directory / "used").stat().st_mtime_ns
+        return Workspace(directory, lock, was_released)
 
 
 def empty_unused(cache: Path) -> list[str]:

@@ -788,9 +788,7 @@ class Dispatcher:
         self._report_to_farm(chunk, has_failed=True if remains.hung_at is None else None)
         if self._files.mirror is not None:
             self._files.mirror.note_crash(host)
-        # The process has left no report of its files. With an empty report, the results are still checked for paths
-        # that are only valid on the host.
-        outcomes = self._record_outcomes(chunk, host, remains.results or (), FileReport(host, [], None))
+        outcomes = self._record_outcomes(chunk, host, remains.results or (), files=None)
         # The suspect is the first task without a result. If the results were not recorded, all tasks are suspects.
         end = len(tasks) if remains.results is None else len(outcomes) + 1
         suspects = tasks[len(outcomes) : end]

@@ -88,6 +88,7 @@ class ClusterExecutor(Executor):
         mirror: files and directories of the project that every host gets, such as ``["."]``. A task sees them as they
             were when it was submitted, or newer, and what it changes there comes back with its result.
         translate_text: whether a ``str`` that is an absolute path of the mirror is translated like a ``pathlib.Path``.
+            Without this argument, a task with such a string fails on a host where the path is not valid.
         initializer: runs in each process before its first task. A host on which it raises gets no tasks. If no host is
             left, all tasks fail with ``BrokenExecutor``.
         initargs: the arguments of the initializer.
@@ -118,7 +119,7 @@ class ClusterExecutor(Executor):
         include: Iterable[str | os.PathLike[str]] = (),
         exclude: Iterable[str] = (),
         mirror: Iterable[str | os.PathLike[str]] = (),
-        translate_text: bool = False,
+        translate_text: bool | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: Iterable[object] = (),
         max_tasks_per_child: int | None = None,

@@ -55,7 +55,7 @@ from ._nested import keep_joblib_in_threads, leave_shared_memory_to_script
 from ._pickles import Pickle, pack, unpack
 from ._project.accesses import FileReport
 from ._project.announcer import begin_task
-from ._project.watch import watch_files
+from ._project.watch import misses, watch_files
 from ._script import scopes, streams
 from ._script.cache_checks import CacheUse
 from ._script.hooks import with_complete_classes
@@ -358,6 +358,8 @@ class _RunningChunk:
             dropped = () if caches is None else caches.end()
             if watch is not None:
                 self._reports += watch.reports() + [Refilled(f"the cache of {name}()") for name in dropped]
+        if misses:  # The result was computed without a mirrored file.
+            raise OSError(misses[0])
         self.stage = Stage.PICKLING_RESULT
         return self._pickler.pickled(value)
 

@@ -4,9 +4,8 @@ With ``mirror=``, each host has a copy of some of those files, called the *mirro
 
 * In a worker, ``paths.py`` and ``texts.py`` translate the script's paths into paths of that copy.
 * In a worker, ``watch.py`` notes which files tasks use, in the form that ``accesses.py`` defines. ``announcer.py``
-  tells the mirror which files they change.
+  tells the mirror which files they change, and ``outdated.py`` keeps them from reading an old copy.
 * In the script, ``strays.py`` warns if a task has used other files than it would on the script's machine.
-  ``outputs.py`` warns of two cases in which a mirror is not enough.
 * In the script, ``files.py`` connects the executor with the code that copies files (``_hosts/mirror/``).
   ``parcels.py`` holds the outcomes of tasks until their files are back.
 """

@@ -12,7 +12,7 @@ import enum
 import os
 import stat
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
@@ -35,15 +35,12 @@ class Use(enum.Enum):
     READ = "read"
     LIST = "listed"
     WRITE = "written"
-    APPEND = "appended to"
-    """Only reported for mirrored files, where appends from several hosts can go wrong. Elsewhere it becomes WRITE."""
 
 
 class Area(enum.Enum):
     """Where a path is."""
 
-    MIRROR = "below a path of mirror="
-    PROJECT = "elsewhere in the project"
+    PROJECT = "in the project"
     OUTSIDE = "outside the project"
 
 
@@ -71,9 +68,10 @@ class FileReport(NamedTuple):
     outputs: Mapping[str, str] = {}
     """The mirrored files that the chunk has written, each with its file status as text. Only a host that shares the
     script's file system reports these, so that the mirror does not send them until a later batch begins."""
-    untranslated: str = ""
-    """A path on the script's machine that a task has received as a plain string, and that is not valid on the host.
-    Such strings are only rewritten with ``translate_text``, so the script warns of this path."""
+    left_open: Sequence[str] = ()
+    """From such a host too: the mirrored files that the worker still has open for writing."""
+    appended: Sequence[str] = ()
+    """The mirrored files that the chunk has opened for appending."""
 
 
 def fingerprint(path: str, use: Use) -> object:

@@ -9,6 +9,7 @@ either has its own copy of them, under a directory called the *tree*, or works *
 * In a tree: the files that a task has begun to write, or has removed. If the task fails and gets a second run on
   another host, that run must not see half-written outputs, and still needs its inputs.
 * In place: the files that a task has written, so that the mirror can tell them from the changes of the script.
+* The files to which a task appends. If two hosts append equal text to their copies, the script only gets it once.
 """
 
 from __future__ import annotations
@@ -18,9 +19,12 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+from rpcnet._hosts.mirror import system
 from rpcnet._hosts.mirror.marks import Marker
 from rpcnet._hosts.mirror.stamps import Stamp
 from rpcnet._hosts.project import Project, is_within, parents_of
+
+from . import outdated
 
 _MAX_FILES = 500_000
 """The most paths in each set of this file. A mirror cannot have more files."""
@@ -36,10 +40,12 @@ _born: set[str] = set()
 
 
 def begin_task() -> None:
-    """Forget the files of the last task."""
+    """Forget the files of the last task. Raise ``OSError`` if the next task could read an outdated file."""
     begun_files.clear()
     removed_inputs.clear()
     _born.clear()
+    if outdated.copies:
+        outdated.check_open_files()
 
 
 class Announcer:
@@ -60,6 +66,8 @@ class Announcer:
         self._tree = tree
         self._outputs: set[str] = set()
         """In place: the files that tasks have written since :meth:`take_outputs`."""
+        self._appended: set[str] = set()
+        """The files that tasks have opened for appending since :meth:`take_appended`."""
         self._begun = begun_files if tree else self._outputs
         """The set to which the hooks add each file that a task creates or truncates."""
         self.hooks_of_os: dict[str, Callable[..., None]] = {
@@ -83,6 +91,19 @@ class Announcer:
                     stamps[path] = str(stamp)
         return stamps
 
+    def left_open(self) -> list[str]:
+        """In place: return the mirrored files that this process has open for writing."""
+        if self._tree:
+            return []  # The marker tells the host's agent about these files.
+        names = map(self._project.without_alias, system.files_open_for_writing("self"))
+        return [name for name in names if is_within(name, self._project.mirrored)]
+
+    def take_appended(self) -> list[str]:
+        """Return the script's paths of the files that were opened for appending since the last call."""
+        paths = self._appended
+        self._appended = set()
+        return [path.removeprefix(self._tree) for path in list(paths)]
+
     def before_open(self, file: Any, mode: str = "r", *_: object, **__: object) -> None:
         """The hook of the built-in ``open``."""
         is_for_writing = bool(mode.strip("rbt"))  # The mode has one of "w", "a", "x" and "+".
@@ -90,12 +111,16 @@ class Announcer:
             self._note_birth(path)
             if "w" in mode or "x" in mode:
                 self._note(self._begun, path)
+            elif "a" in mode:
+                self._note(self._appended, path)
 
     def _before_os_open(self, path: Any, flags: int, *_: object, dir_fd: int | None = None, **__: object) -> None:
         if flags & (os.O_WRONLY | os.O_RDWR) and (path := self._path_of(path, dir_fd)):
             self._note_birth(path)
             if flags & os.O_TRUNC:
                 self._note(self._begun, path)
+            elif flags & os.O_APPEND:
+                self._note(self._appended, path)
 
     def _before_mkdir(self, path: Any, *_: object, dir_fd: int | None = None, **__: object) -> None:
         if path := self._path_of(path, dir_fd):

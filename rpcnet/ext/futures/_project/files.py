@@ -35,7 +35,6 @@ from rpcnet.ext.futures._groups import Batch, Group, Outcome, Task
 from rpcnet.ext.futures._pickles import Pickle
 
 from .accesses import FileReport
-from .outputs import Outputs
 from .parcels import Parcel
 from .strays import Strays
 
@@ -45,6 +44,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("rpcnet.client")
 _MAX_UNSEEN = 10
 """The most unseen errors that are kept for ``shutdown``. If another comes, the latest kept error is logged instead."""
+_MAX_APPENDED = 100_000
+"""About how many files are remembered to which tasks have appended."""
 
 
 class ProjectFiles:
@@ -59,8 +60,8 @@ class ProjectFiles:
         """Whether the script waits in ``shutdown``, which then raises the unseen errors."""
         self._strays = Strays(project)
         """Warns of tasks that have used files which are not mirrored."""
-        self._outputs = None if self.mirror is None else Outputs(self.mirror)
-        """Warns of outputs that a mirror cannot bring back correctly."""
+        self._appended: set[str] = set()
+        """The mirrored files that tasks have opened for appending. A worker may keep such a file open for good."""
         self._errors: list[OSError] = []
         """The errors that may still be unseen. An error has been seen once it has a traceback, from being raised."""
         self._deliveries: dict[Batch, int] = {}
@@ -75,7 +76,7 @@ class ProjectFiles:
         return self.mirror is not None and self.mirror.is_in_round
 
     def open(self) -> None:
-        """Fetch the outputs that earlier runs of the script have left on the hosts, or raise ``OSError``."""
+        """Put aside the outputs that earlier runs of the script have left on the hosts, or raise ``OSError``."""
         if self.mirror is not None:
             _raise(self.mirror.open())
 
@@ -107,10 +108,10 @@ class ProjectFiles:
 
         If fetching fails, the error replaces the last result in that parcel. Without such a result, it is logged.
         """
-        if self.mirror is None or self._outputs is None:  # Either both are None, or neither.
+        if self.mirror is None:
             return
         problems = _problems_of(self.mirror.end_round)
-        self._outputs.end_round()
+        problems += self.mirror.merged_appends(self._appended)
         if not problems:
             return
         error = self._error(problems)
@@ -210,10 +211,10 @@ class ProjectFiles:
         A host that uses the script's own files writes its outputs *in place*. The mirror is told about these outputs,
         so that it does not send them to the other hosts before a later batch begins.
         """
-        if self.mirror is not None and report.outputs:
-            self.mirror.note_outputs_in_place(report.outputs)
-        if self._outputs is not None and outcomes:
-            self._outputs.note(report, outcomes.values())
+        if self.mirror is not None and (report.outputs or report.left_open):
+            self.mirror.note_outputs_in_place(report.outputs, report.left_open)
+        if len(self._appended) < _MAX_APPENDED:
+            self._appended.update(report.appended)
         if note := self._strays.check(report):
             for position, outcome in outcomes.items():
                 if callable(outcome):  # It is an exception.

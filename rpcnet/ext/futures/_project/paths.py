@@ -15,6 +15,8 @@ from typing import Any
 from rpcnet._hosts.project import Project, is_within
 from rpcnet._services import layout
 
+USE_THE_COPY = "use a relative path, derive the path from __file__, or pass the task a pathlib.Path"
+"""The remedy for a task that has missed the copy of a mirrored file, because it has used the script's absolute path."""
 tree = ""
 """The directory of the tree. It is empty in the script, and in a worker without a tree."""
 project = Project("/")

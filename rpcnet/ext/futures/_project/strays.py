@@ -11,8 +11,8 @@ back. An :class:`Access` has these fields:
 
 * ``name`` is the path on the script's machine, and ``path`` is the path on the host.
 * ``use`` says whether the task has looked for, read, listed or written the path.
-* ``area`` is ``MIRROR`` if the task has used the host's copy of a mirrored file, ``OUTSIDE`` for a path outside the
-  project, and otherwise ``PROJECT``. So a mirrored file has the area ``PROJECT`` if the task has missed the copy.
+* ``area`` is ``OUTSIDE`` for a path outside the project, and otherwise ``PROJECT``. A mirrored file is only reported if
+  the task has missed the host's copy of it.
 * ``found`` describes the host's file. It is None if there is no file, an ``Identity`` (inode, size, time) after a write
   outside the project, and otherwise a *fingerprint*: a small summary of the content.
 """
@@ -25,12 +25,11 @@ import os
 from rpcnet._hosts.project import Project, is_within
 
 from .accesses import LOCKED, Access, Area, FileReport, Identity, Use, fingerprint, identity
+from .paths import USE_THE_COPY
 
 log = logging.getLogger("rpcnet.client")
 _MAX_WARNINGS = 5
 """The most warnings for each key of ``Strays._warned``."""
-AS_TEXT = "an absolute path in a str needs translate_text=True; or use a pathlib.Path or a relative path"
-"""The remedy for a task that has missed a mirrored file, because it got the script's absolute path as a string."""
 
 
 class Strays:
@@ -95,8 +94,6 @@ class Strays:
 
     def _problem(self, host: str, access: Access) -> str:
         """Return what is wrong with an access, as a clause for the warning; or an empty string if it is harmless."""
-        if access.area is Area.MIRROR:
-            return ""  # The mirror keeps this file equal. Such accesses are only reported for `outputs.py`.
         if isinstance(access.found, Identity):
             # The task has written outside the project, which is fine on a file system that both machines share.
             return "which stays there" if _stays_behind(access.found, identity(access.name)) else ""
@@ -127,7 +124,7 @@ class Strays:
             if access.use is Use.WRITE:
                 remedy = "only the project's files can come back, so use a directory in it, and list that in mirror="
         elif self._project.mirrors(access.name):
-            remedy = AS_TEXT
+            remedy = USE_THE_COPY
         elif self._project.excludes(access.name):
             remedy = "exclude= keeps it out of mirror="
         else:

@@ -13,7 +13,9 @@ fingerprint of the host's file, which the script then compares with its own file
 
 The rules of this file:
 
-* Watching only leads to warnings. It changes no call of a task, and its own errors never reach a task.
+* Watching changes no call of a task, and its own errors never reach a task.
+* It only leads to warnings, because a host may have data of its own. The exception is a task that has not found a
+  mirrored file under the script's absolute path. That task fails when it returns (``misses``).
 * Files are examined only when their chunk ends, so that a temporary file is not reported.
 * With a mirror, the same wrappers also run the hooks of ``announcer.py``, which tell the mirror what a task changes.
   Those hooks are needed even on a host that needs no watching.
@@ -37,7 +39,7 @@ from rpcnet._hosts.mirror.marks import Marker
 from rpcnet._hosts.project import Project, is_within
 from rpcnet._services import layout
 
-from . import paths, texts
+from . import outdated, paths
 from .accesses import Access, Area, FileReport, Use, fingerprint, identity
 from .announcer import Announcer, begun_files, removed_inputs
 
@@ -53,6 +55,9 @@ _SYSTEM = re.compile(r"^/(dev|etc|lib\w*|nix|opt|proc|run|snap|sys|usr|Library|S
 """Paths of the system, and the programs, settings and caches of libraries. These differ between any two machines."""
 _MACHINERY = frozenset({"importlib", "importlib_metadata", "pkg_resources", "pkgutil"})
 """The packages whose calls are ignored, because they list the directories of ``sys.path``."""
+misses: list[str] = []
+"""The error for the current task if it has missed a mirrored file. Raising it earlier would not help, because functions
+such as ``glob`` and ``exists`` would swallow it."""
 
 
 class FileWatch:
@@ -114,9 +119,11 @@ class FileWatch:
     def begin(self) -> None:
         """Begin a chunk. If the chunk never ends, its marker tells the mirror that files may be half written."""
         if self._marker is not None:
+            outdated.set_copies(self._marker.outdated())
             self._marker.begin()
         self._may_have_cut_files = False
         self._uses = 0
+        misses.clear()
         if self.is_needed:
             self.room = _CALLS_PER_CHUNK
 
@@ -132,8 +139,21 @@ class FileWatch:
             return
         self._calls.add((path, use))
         access = self._access(os.fsdecode(path), use)
-        if access is not None and access not in self._reported:
+        if access is None:
+            return
+        if not misses and self._is_miss(access):
+            misses.append(f"the task has not found {access.path!r} on {self._host.host}; {paths.USE_THE_COPY}")
+        if access not in self._reported:
             self._add(access)
+
+    def _is_miss(self, access: Access) -> bool:
+        """Return whether a task has used the script's path of a mirrored file, which only the tree has."""
+        tree = self._host.tree
+        if not tree or access.use is Use.WRITE or not self._is_in_unshared_project(access.path):
+            return False
+        # `os.access` is not wrapped, so these calls are not noted themselves.
+        is_only_in_tree = os.access(tree + access.name, os.F_OK) and not os.access(access.path, os.F_OK)
+        return is_only_in_tree and self._project.mirrors(access.name)
 
     def _add(self, access: Access) -> None:
         """Record a new access, within the limits for its area."""
@@ -153,7 +173,6 @@ class FileWatch:
         have used on the script's machine. For a path of interest, the first matching row applies::
 
             the path is                                      name                          area
-            in the tree, and mirrored                        without the tree's prefix     MIRROR
             in the tree, but not mirrored                    without the tree's prefix     PROJECT
             in the host's copy of the code                   without the copy's prefix     PROJECT
             relative, and the worker started elsewhere       below the project directory   PROJECT
@@ -170,9 +189,7 @@ class FileWatch:
         if host.tree and path.startswith(f"{host.tree}/"):  # The host's copy of the mirrored files.
             name = project.without_alias(path[len(host.tree) :])
             if project.mirrors(name):
-                # The mirror takes care of this file, unless tasks on several hosts append to their own copies of it.
-                # So only appends are reported; see `outputs.py`.
-                return Access(use, name, path, Area.MIRROR) if use is Use.APPEND else None
+                return None  # The mirror takes care of this file.
         elif path.startswith(f"{host.copy}/"):  # The host's copy of the program's code.
             name = path[len(host.copy) :]
         elif is_relative and not self._starts_in_project and os.getcwd() == self._directory:
@@ -183,8 +200,7 @@ class FileWatch:
             if _SYSTEM.search(path) or is_within(path, self._ignored):
                 return None
             area = Area.OUTSIDE
-        # Outside the mirror, an append counts as an ordinary write.
-        return Access(Use.WRITE if use is Use.APPEND else use, project.without_alias(name), path, area)
+        return Access(use, project.without_alias(name), path, area)
 
     def _is_in_unshared_project(self, path: str) -> bool:
         """Return whether a path is in a directory of the project that this host does not share.
@@ -204,7 +220,7 @@ class FileWatch:
                 # Without a `filename`, take the longest path that the chunk has used and that the message mentions.
                 named = (path for path, _ in self._calls if isinstance(path, str) and path in str(error))
                 missing_path = os.fsdecode(error.filename or max(named, key=len))
-                is_read = self._calls.isdisjoint([(missing_path, Use.WRITE), (missing_path, Use.APPEND)])
+                is_read = (missing_path, Use.WRITE) not in self._calls
                 self._missing = self._access(missing_path, Use.READ if is_read else Use.WRITE)
 
     def note_repetition(self) -> None:
@@ -223,23 +239,23 @@ class FileWatch:
         self._accesses = []
         self._missing = None
         self._calls.clear()
+        if self._marker is None or self.announcer is None:  # Either both are None, or neither.
+            return FileReport(self._host.host, self._examined(accesses), missing) if accesses or missing else None
+        outdated.set_copies({})
         # A host that works on the script's own files reports the mirrored files that the chunk has written.
-        outputs = {} if self.announcer is None else self.announcer.take_outputs()
-        if self._marker is not None:
-            self._marker.end(has_raised=self._may_have_cut_files)
-        elif not (accesses or missing):
-            return None  # Nothing was recorded. With a mirror, there is a report even then.
-        # `texts.untranslated` has at most one item: a path in a string that the task could not use on this host.
-        return FileReport(self._host.host, self._examined(accesses), missing, outputs, *texts.untranslated)
+        outputs = self.announcer.take_outputs()
+        left_open = self.announcer.left_open()
+        appended = self.announcer.take_appended()
+        self._marker.note_open_files()
+        self._marker.end(has_raised=self._may_have_cut_files)
+        return FileReport(self._host.host, self._examined(accesses), missing, outputs, left_open, appended)
 
     def _examined(self, accesses: list[Access]) -> list[Access]:
-        """Return the accesses to report. Those outside the mirror get a fingerprint of their file's present state."""
-        mirrored = [access for access in accesses if access.area is Area.MIRROR]
-        others = []
-        if len(self._reported) < _MAX_REPORTED:
-            others = [access for access in accesses if access.area is not Area.MIRROR]
-        self._reported.update(others)
-        self._written.update(access.path for access in others if access.use is Use.WRITE)
+        """Return the accesses to report, each with a fingerprint of its file's present state."""
+        if len(self._reported) >= _MAX_REPORTED:
+            return []
+        self._reported.update(accesses)
+        self._written.update(access.path for access in accesses if access.use is Use.WRITE)
         # The working directory, if the user has chosen it for this host, and the host has no copy of the mirror.
         chosen = [self._directory] if self._host.has_chosen_directory and not self._host.tree else []
 
@@ -248,7 +264,7 @@ class FileWatch:
                 return is_within(access.path, chosen)  # The user has chosen this working directory for the output.
             return access.path in self._written  # The task reads what this worker has written.
 
-        return mirrored + [access._replace(found=_found(access)) for access in others if not is_intended(access)]
+        return [access._replace(found=_found(access)) for access in accesses if not is_intended(access)]
 
 
 def _found(access: Access) -> object:
@@ -284,9 +300,7 @@ def _wrap_functions(watch: FileWatch) -> None:
     """
 
     def opened(file: Any, mode: str = "r", *_: object, **__: object) -> tuple[Any, Use]:
-        if "a" in mode:
-            return file, Use.APPEND
-        return file, Use.WRITE if mode.strip("rbt") else Use.READ  # Any other letter is "w", "x" or "+".
+        return file, Use.WRITE if mode.strip("rbt") else Use.READ  # Any other letter is "w", "a", "x" or "+".
 
     of_os: dict[str, _Describe] = {
         "open": lambda path, flags, *_: (path, Use.WRITE if flags & (os.O_WRONLY | os.O_RDWR) else Use.READ),
