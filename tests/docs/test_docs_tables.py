@@ -237,6 +237,7 @@ async def takes_float(self: Any, first: float, second: str) -> int: ...  # type:
 async def gives_optional(self: Any, first: int, second: str) -> int | None: ...
 async def renamed(self: Any, one: int, two: str = "") -> int: ...  # type: ignore[empty-body]
 async def named(self: Any, first: int, second: str = "none") -> int: ...  # type: ignore[empty-body]
+async def other_default(self: Any, first: int, second: str = "") -> int: ...  # type: ignore[empty-body]
 async def swapped(self: Any, second: str, first: int) -> int: ...  # type: ignore[empty-body]
 
 
@@ -249,7 +250,9 @@ CHANGES: list[tuple[Any, Any]] = [
     (contract(plain), contract(takes_float)),
     (contract(gives_optional), contract(plain)),
     (taking(Old), taking(attrs.make_class("New", {"number": attrs.field(type=int)}))),
+    (contract(named), contract(other_default)),
     (contract(named), contract(renamed)),
+    (taking(enum.Enum("E", {"OLD": 1})), taking(enum.Enum("E", {"NEW": 1, "OLD": 1}))),
     (taking(enum.Enum("E", "A B")), taking(enum.Enum("E", "A B C"))),
     (taking(enum.Enum("E", "A B")), taking(enum.Enum("E", "A C B"))),
     (taking(Color), taking(str)),
