@@ -58,7 +58,7 @@ from rpcnet.errors import Internal, StatusError, Unavailable
 from rpcnet.events import NodeInfo
 from rpcnet.service import Shape
 
-from .attempt import Attempt
+from .attempt import Attempt, AttemptStage
 from .caller import Caller
 from .dial_order import DialOrder
 from .targets import Request, Target, status_of
@@ -263,12 +263,10 @@ class HedgingCaller(Caller[NodeInfo]):
         # A hedge has two possible causes: the policy's delay passes, or the attempt becomes overdue. If the policy has
         # no delay for this call, wait for the attempt without a race, until it ends or becomes overdue.
         has_delay = attempt.hedge_delay != inf
-        if attempt.is_in_flight and not attempt.is_overdue and not has_delay:
+        if attempt.stage is AttemptStage.SENT and not attempt.is_overdue and not has_delay:
             await attempt.wait_end()  # `on_overdue` ends this wait too.
 
-        # `count_end` is the callback that takes the attempt off its node's load. It is cleared when the attempt ends.
-        has_ended = attempt.count_end is None
-        if has_ended:
+        if attempt.stage is AttemptStage.ENDED:
             return await super()._result_of(attempt, peer)
 
         if not has_delay:

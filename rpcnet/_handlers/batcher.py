@@ -294,7 +294,7 @@ class Batcher:
         key = None if self._method.key is None else _exact(self._method.key.value_in(arguments, {}))
         member = _Member(call, capture, arguments, trio.current_time(), deadline, key)
         self._waiting[member] = None
-        call.started_at = None  # This is when the call's handler has started, which only happens with its batch.
+        call.mark_waiting()  # The handler only starts with its batch.
         if key not in self._by_key:
             self._by_key[key] = OrderedDict()
         self._by_key[key][member] = None

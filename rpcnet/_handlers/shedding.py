@@ -218,7 +218,7 @@ class Shedder:
             if self._is_exempt(call):
                 self._run_now(call)
             else:
-                call.waits_since = now
+                call.mark_queued(now)
                 waiting.append(call)
 
     def _shed_call(self, call: IncomingCall, why: str) -> None:

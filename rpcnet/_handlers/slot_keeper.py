@@ -233,7 +233,7 @@ class SlotKeeper:
 
     def give_back(self, call: IncomingCall) -> None:
         """Return a loose call to its caller."""
-        call.scope = call.arrived_at = None  # without `arrived_at`, the call stays out of the metrics
+        call.mark_returned()
         self._refuse(call, Returned())
 
     def _on_overtaken(self, call: IncomingCall) -> None:
@@ -245,7 +245,7 @@ class SlotKeeper:
         """Let a call wait here, now that the scheduler has queued it. Refuse it if the queue is too long."""
         now = self._now()
         most = self._config.max_waiting_calls
-        call.waits_since = now
+        call.mark_queued(now)
         # When the caller cancels a call, its session calls `call.scope.cancel()`. For a held call, that ends the wait.
         call.scope = _HeldScope(lambda: self._end_held(call, slots, None))
         if len(slots.scheduler.held) > most:

@@ -62,7 +62,8 @@ class HandlerTimeouts:
 
     def start(self, call: IncomingCall, timeout: float | None) -> None:
         """Record that the handler of a call starts now."""
-        call.started_at = now = self._now()
+        now = self._now()
+        call.mark_started(now)
         if timeout is None or call.deadline <= now + timeout:
             return  # There is no timeout, or the caller's deadline comes first.
         call.timeout = timeout

@@ -180,9 +180,9 @@ class Forwarder:
 
     async def _send(self, call: IncomingCall) -> SentCall:
         """Wait for a worker process, and send the call to it. The wait does not count as run time."""
-        call.started_at = None  # The call counts as waiting again, until a process takes it.
+        call.mark_waiting()
         process = await self.pool.choose(self._route, call)
-        call.started_at = trio.current_time()
+        call.mark_started(trio.current_time())
         # `max_request_bytes` limits the bytes that may wait to be sent to that process.
         sent = process.start_call(self._route, self._header, call, self._config.max_request_bytes)
         if sent is None:

@@ -827,7 +827,7 @@ class WorkerProcess:
         if frame.b and call.arrived_at is not None:
             # The node's clock may have stood still while the handler ran, so the computed start could lie before the
             # arrival.
-            call.started_at = max(self._now() - frame.b * RUN_TIME_UNIT, call.arrived_at)
+            call.mark_started(max(self._now() - frame.b * RUN_TIME_UNIT, call.arrived_at))
         self._end_call(frame.call_id, None).succeed(for_sending(frame.body))
 
     def _take_message(self, message: Message, argument: Any) -> None:

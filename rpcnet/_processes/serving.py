@@ -416,8 +416,9 @@ class ProcessServer:
         call.own_stream = True  # A streaming method refuses a call without this flag.
         call.metadata = header.metadata
         call.note = Note(*header.note)
-        call.arrived_at = trio.current_time()
-        call.deadline = header.deadline - time.monotonic() + call.arrived_at  # converted to Trio's clock
+        now = trio.current_time()
+        call.mark_arrived(now)
+        call.deadline = header.deadline - time.monotonic() + now  # converted to Trio's clock
         # The upper half of `b` is the hash of the key by which the call was routed. The lower half says how crowded a
         # process must be for the call to *spill over* to another process.
         spill_over = frame.b & 0xFFFF

@@ -39,6 +39,7 @@ import trio
 
 from rpcnet._clients.attempt import Attempt
 from rpcnet._clients.caller import Caller
+from rpcnet._clients.retries import RetryingCaller
 from rpcnet._clients.targets import Peer, status_of
 from rpcnet._core.calls.calls import OutgoingCalls, Returned
 from rpcnet._handlers.periodic_calls import is_own_call
@@ -305,7 +306,7 @@ class CallRecorder:
 def watched_callers(calls: Calls) -> Iterator[None]:
     """Inside the block, let the recorders see when a client sends a request, and when it gives a call up."""
     with_head = Caller._with_head  # noqa: SLF001 - It builds the frame of every request.
-    with_retries = Caller._with_retries  # noqa: SLF001 - It runs for every call that does not succeed immediately.
+    with_retries = RetryingCaller._with_retries  # noqa: SLF001 - It runs unless a call succeeds immediately.
     begin = OutgoingCalls.begin
 
     def watched_with_head(caller: Any, session: ClientSession, method: Any, target: Any, attempt: Any) -> Any:
@@ -326,7 +327,7 @@ def watched_callers(calls: Calls) -> Iterator[None]:
 
     with (
         assigned(Caller, "_with_head", watched_with_head),
-        assigned(Caller, "_with_retries", watched_with_retries),
+        assigned(RetryingCaller, "_with_retries", watched_with_retries),
         assigned(OutgoingCalls, "begin", watched_begin),
     ):
         yield

@@ -79,7 +79,7 @@ def in_thread(
     around_stream = None if around is None else partial(_noting_failure, around)
 
     async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[T]:
-        call.started_at = None  # the handler only starts when it has its thread
+        call.mark_waiting()  # the handler only starts when it has its thread
         use = await threads.acquire(call, method.full_name, is_stream=method.shape is not Shape.UNARY)
         try:
             timeouts.start(call, method.timeout)

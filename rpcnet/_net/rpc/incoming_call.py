@@ -5,6 +5,13 @@ queue of the port. The code that runs the handlers keeps its own state of the ca
 
 A small call arrives on a *lane*, a long-lived stream that many calls share. A *slot* is a method's capacity for one
 call.
+
+The times of a call only change through its transitions::
+
+    mark_arrived -> [mark_queued] -> mark_started <-> mark_waiting
+
+A call is *queued* while it waits to be admitted. An admitted call is *waiting* while its handler still needs a thread,
+a batch or a worker process.
 """
 
 from __future__ import annotations
@@ -162,6 +169,27 @@ class IncomingCall:
         self.call_id: int = call_id
         self.number: int = number
         self.body: bytes = body
+
+    def mark_arrived(self, at: float) -> None:
+        """Record the arrival, so that the metrics count the call."""
+        self.arrived_at = at
+
+    def mark_queued(self, now: float) -> None:
+        """Record that the call waits in the queue of the port, or for a slot."""
+        self.waits_since = now
+
+    def mark_started(self, at: float) -> None:
+        """Record the start of the handler, from which its run time counts."""
+        self.started_at = at
+
+    def mark_waiting(self) -> None:
+        """Record that the handler of an admitted call has not started after all."""
+        self.started_at = None
+
+    def mark_returned(self) -> None:
+        """Record that the call goes back to its caller without having run. The metrics do not count it."""
+        self.scope = None
+        self.arrived_at = None
 
     def open_stream(self, window: int) -> CallStream:
         """Accept a streaming call: allow the client to send ``window`` bytes of requests, and return the stream."""
