@@ -27,24 +27,17 @@ _MAX_DEPARTED = 20
 _CODE_INTERVAL = 5.0
 """For how many seconds the digests of the members' code are cached."""
 
+_Where = Annotated[
+    str, option("--where", metavar="SELECTOR", help="Only members whose tags match, as in 'role=worker,!gpu'.")
+]
+_Watch = Annotated[bool, option("--watch", help="Refresh the table when it changes, until Ctrl-C.", is_flag=True)]
+_All = Annotated[bool, option("--all", help="Show every remembered member, as --json does.", is_flag=True)]
+_Code = Annotated[bool, option("--code", help="Show the column 'code' in a pipe or a file too.", is_flag=True)]
+
 
 @asking
 def members(
-    question: Question,
-    *,
-    where: Annotated[
-        str,
-        option("--where", metavar="SELECTOR", help="Only members whose tags match, as in 'role=worker,!gpu'."),
-    ] = "",
-    watch: Annotated[
-        bool, option("--watch", help="Refresh the table when it changes, until Ctrl-C.", is_flag=True)
-    ] = False,
-    show_all: Annotated[
-        bool, option("--all", help="Show every remembered member, as --json does.", is_flag=True)
-    ] = False,
-    show_code: Annotated[
-        bool, option("--code", help="Show the column 'code' in a pipe or a file too.", is_flag=True)
-    ] = False,
+    question: Question, *, where: _Where = "", watch: _Watch = False, show_all: _All = False, show_code: _Code = False
 ) -> None:
     """Show the members of the cluster, including the last 20 that have failed or left.
 
