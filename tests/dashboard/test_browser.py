@@ -201,7 +201,7 @@ async def test_a_click_works_even_if_the_page_changes_meanwhile(chromium: str) -
             page.mouse.up()
 
         load = page.locator("#table tbody td.in-progress").first
-        service = page.get_by_role("button", name="printing")
+        service = page.get_by_role("button", name="printing", exact=True)
         trio.from_thread.run_sync(world.breathe, 0.05)
         expect(service).to_have_attribute("aria-pressed", "false")
         click(service)

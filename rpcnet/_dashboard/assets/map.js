@@ -121,7 +121,7 @@ export class MemberMap {
       context.stroke();
     }
     if (dot.member.record.id === this.store.cluster.here) this.circle(dot, size + 6, colours.soft, 1, [2, 3]);
-    const age = (now - dot.changed) / PULSE;
+    const age = Math.max(0, (now - dot.changed) / PULSE); // The time of a slow frame lies before the change.
     if (age < 1) {
       context.globalAlpha *= 1 - age;
       this.circle(dot, size + 30 * age, colour, 2);
