@@ -30,7 +30,9 @@ DELIBERATE = {
         for name in ("ClusterClient.__getattr__", "ClusterClient.__setstate__", "Connection.__setstate__", "<module>")
     }
     # The executor must tell whether the user has chosen `translate_text`.
-    | {"- `ClusterExecutor.__init__(translate_text)`: *Parameter default was changed*: `False` -> `None`"},
+    | {"- `ClusterExecutor.__init__(translate_text)`: *Parameter default was changed*: `False` -> `None`"}
+    # A stream with a key must choose `end_if_moved`.
+    | {"- `rpc(end_if_moved)`: *Parameter default was changed*: `False` -> `None`"},
 }
 """Accepted incompatible changes since a release, each with the reason."""
 LAST_RELEASE = [pytest.param(RELEASES[-1], marks=pytest.mark.slow)]
