@@ -32,7 +32,9 @@ DELIBERATE = {
     # The executor must tell whether the user has chosen `translate_text`.
     | {"- `ClusterExecutor.__init__(translate_text)`: *Parameter default was changed*: `False` -> `None`"}
     # A stream with a key must choose `end_if_moved`.
-    | {"- `rpc(end_if_moved)`: *Parameter default was changed*: `False` -> `None`"},
+    | {"- `rpc(end_if_moved)`: *Parameter default was changed*: `False` -> `None`"}
+    # It still means 1, except for exclusive values.
+    | {"- `loaded(max_items)`: *Parameter default was changed*: `1` -> `None`"},
 }
 """Accepted incompatible changes since a release, each with the reason."""
 LAST_RELEASE = [pytest.param(RELEASES[-1], marks=pytest.mark.slow)]

@@ -167,7 +167,6 @@ class Dispatcher:
             start_granted=self._start_granted,
             on_room=self.on_calls,
         )
-        self.calls.shedder.services_with_lines = table.threads.services_with_lines
         self.lead = Lead(pump, queue.waiting, self.calls)
         self._callbacks = current_callback_loop()  # None unless Trio runs inside a `CallbackLoop`.
         self._is_hosted = host_loop.get() is not None

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 import trio
 
 import rpcnet
+from rpcnet._core.handover.messages import Admit, Lease, RecallAll, key_of
 from rpcnet._handlers.exclusive_values import MAX_LINE
 from rpcnet._util.lost_work import watch_lost_work
 from rpcnet.testing import run
@@ -274,6 +277,45 @@ def test_a_call_that_outlasts_the_drain_is_cut_off_so_that_earlier_writes_are_sa
 
     simulate(service, scenario)
     assert (service.rows, has_lost_work()) == ({"key": [1]}, False)
+
+
+def test_a_save_does_not_begin_if_the_lease_ends_before_its_task_runs():
+    service = counters()
+
+    async def scenario(node, stub):
+        await stub.add("key")
+        [cache] = node._assembly.table.loaded.exclusive.values()
+        cache.take(RecallAll())
+        cache.take(Lease(-math.inf))
+        await trio.sleep(0.02)
+        assert service.rows == {}
+        await trio.sleep(1)  # The node renews the lease.
+        assert (service.rows, statistics(node).failed_saves) == ({"key": [0]}, 0)
+
+    simulate(service, scenario)
+
+
+def test_the_admission_of_a_withdrawn_claim_does_not_count_for_the_next_claim():
+    service = counters()
+    messages = []
+
+    async def scenario(node, stub):
+        await stub.add("first")
+        [cache] = node._assembly.table.loaded.exclusive.values()
+        cache.keeper = SimpleNamespace(claim=lambda _, claim: messages.append(claim), release=messages.append)
+        with trio.move_on_after(1):
+            await service.add("key")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(service.add, "key")
+            await trio.sleep(1)
+            withdrawn, released, current = messages
+            assert released == key_of("key")
+            cache.take(Admit(released, withdrawn))
+            await trio.sleep(1)
+            assert service.log == ["load first"]
+            cache.take(Admit(released, current))
+
+    simulate(service, scenario)
 
 
 async def test_the_values_are_saved_if_a_service_crashes():
