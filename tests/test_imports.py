@@ -214,7 +214,7 @@ async def test_a_process_that_makes_a_blocking_call_imports_no_part_of_a_node_an
         found = await trio.to_thread.run_sync(imported_by, FIRST_CALL.format(address=node.address))
     assert {f"rpcnet.{name}" for name in NOT_FOR_CLIENTS} & found == set()
     assert ("aioquic" in found) is (engine_name() == "aioquic")
-    assert {"asyncio", "numpy", "pydantic", "msgspec"} & found == set()
+    assert {"asyncio", "numpy", "pydantic"} & found == set()
 
 
 PLAIN_NODE = """

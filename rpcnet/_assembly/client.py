@@ -31,7 +31,7 @@ from contextlib import ExitStack, asynccontextmanager
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-import attrs
+import msgspec
 import trio
 
 from rpcnet._builtin.cluster_follower import ClusterFollower
@@ -155,7 +155,7 @@ class ClientAssembly:
                 raise Unauthenticated(reason, never_ran=True)
             raise Unavailable(reason, never_ran=True)
         # The peer must prove the name that the user has asked for, if any.
-        routes = [attrs.evolve(route, name=peer.name) for route in routes]
+        routes = [msgspec.structs.replace(route, name=peer.name) for route in routes]
         ports = ClientPorts(endpoints=_endpoints_of(routes), keep_tunnel=self._keep_tunnel)
         self.ports = ports
 
@@ -433,13 +433,13 @@ class ClientAssembly:
         """Create the endpoint for a port, with its HELLO: the first message that it sends on each connection."""
         # `knows_notes` says that this side reads the notes of calls (`notes.py`), and also that it resends a call to
         # another node if a server hands the call back. Only a client that follows the cluster has other nodes.
-        hello = attrs.evolve(
+        hello = msgspec.structs.replace(
             hello_of(self.config), node_id=self._node_id, boot_id=self._boot_id, knows_notes=follows_cluster
         )
         if self._relay is not None:
             # Until the client has replaced a broken tunnel, its servers find its former port closed, as if it had died.
             # That can take any time if the client blocks its event loop, so it promises no limit for its silence.
-            hello = attrs.evolve(hello, max_silence=None)
+            hello = msgspec.structs.replace(hello, max_silence=None)
         return Endpoint(
             port,
             environment=environment,

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import attrs
+import msgspec
 import trio
 
 from rpcnet._net.addresses import is_loopback
@@ -33,8 +33,7 @@ _USELESS_SECONDS = 10.0
 """For how long each check must find a better address."""
 
 
-@attrs.frozen(kw_only=True)
-class SignsOfReach:
+class SignsOfReach(msgspec.Struct, frozen=True, kw_only=True):
     """What a node knows about whether other nodes reach its address."""
 
     n_pings: int

@@ -27,6 +27,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import attrs
+import msgspec
 import trio
 
 from rpcnet._builtin.handover import Handover, Outboxes
@@ -58,8 +59,7 @@ _BYTES_PER_MESSAGE = 256
 _MAX_BATCH = 1000
 
 
-@attrs.frozen
-class ClusterSide:
+class ClusterSide(msgspec.Struct, frozen=True):
     """What the protocol needs from a node, which a ``Server`` does not have."""
 
     node: ClientOwner

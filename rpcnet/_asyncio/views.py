@@ -36,6 +36,7 @@ from types import MethodType, NoneType
 from typing import Any, Self
 
 import attrs
+import msgspec
 import trio
 
 from rpcnet._net.rpc.stream_values import CHUNK, ReceivedValues
@@ -230,10 +231,11 @@ async def _run(bridge: AsyncioBridge, coroutine: Coroutine[Any, Any, Any]) -> An
 def _is_live(kind: type) -> bool:
     """Return whether objects of a class have behaviour, rather than being only data.
 
-    That is so for the classes of rpcnet and Trio, except errors, enums, and attrs classes without async methods.
+    That is so for the classes of rpcnet and Trio, except errors, enums, and values without async methods.
     """
     module = kind.__module__ or ""  # It is None for a class of protobuf messages that was created at run time.
     is_ours = module.partition(".")[0] in ("rpcnet", "trio")
     if not is_ours or issubclass(kind, (BaseException, enum.Enum, View)):
         return False
-    return not attrs.has(kind) or any(inspect.iscoroutinefunction(member) for member in vars(kind).values())
+    is_value = attrs.has(kind) or issubclass(kind, msgspec.Struct)
+    return not is_value or any(inspect.iscoroutinefunction(member) for member in vars(kind).values())

@@ -34,6 +34,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from random import Random
 
 import attrs
+import msgspec
 import trio
 
 from rpcnet._core.builtin_contracts import KeyInfo, KeyListing, Keys
@@ -133,8 +134,7 @@ class KeyReport:
         return {name: node.error for name, node in self.nodes.items() if node.error is not None}
 
 
-@attrs.frozen(eq=False)
-class KeyHost:
+class KeyHost(msgspec.Struct, frozen=True, eq=False):
     """What :class:`ClusterKeys` needs from its node."""
 
     name: str

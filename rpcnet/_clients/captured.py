@@ -44,7 +44,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 
-import attrs
+import msgspec
 
 from rpcnet._core.codec.bulky import Bulky
 from rpcnet._core.codec.shared_parts import own_bytes
@@ -180,8 +180,7 @@ def _copy(value: object) -> object:
     return value if type(value) in _IMMUTABLE else copy.deepcopy(value)
 
 
-@attrs.frozen(eq=False)
-class CapturedCall:
+class CapturedCall(msgspec.Struct, frozen=True, eq=False):
     """The call of a child of a nursery."""
 
     start: Callable[[], Any]

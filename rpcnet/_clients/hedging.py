@@ -41,7 +41,7 @@ from math import inf
 from random import Random
 from typing import Any
 
-import attrs
+import msgspec
 import trio
 
 from rpcnet._core.balancing.breaker import CircuitBreaker
@@ -65,16 +65,15 @@ from .targets import Request, Target, status_of
 from .watch import Watch
 
 
-@attrs.define(eq=False)
-class _Race:
+class _Race(msgspec.Struct, eq=False):
     """The attempts of one call that run side by side."""
 
     request: Request
     nursery: trio.Nursery
-    running: list[Attempt[NodeInfo]] = attrs.Factory(list)
-    changed: trio.Event = attrs.Factory(trio.Event)
+    running: list[Attempt[NodeInfo]] = msgspec.field(default_factory=list)
+    changed: trio.Event = msgspec.field(default_factory=trio.Event)
     """Set when an attempt ends or becomes overdue. ``_hedge_when_due`` replaces the event before each wait."""
-    outcome: list[tuple[NodeInfo, bytes | BaseException]] = attrs.Factory(list)
+    outcome: list[tuple[NodeInfo, bytes | BaseException]] = msgspec.field(default_factory=list)
     """Empty until the race ends. Then its only entry has the deciding node, and that node's result or error."""
 
     def add(self, attempt: Attempt[NodeInfo], peer: NodeInfo) -> None:

@@ -27,7 +27,7 @@ from functools import partial
 from threading import get_ident
 from typing import Any, Generic, ParamSpec, TypeVar, overload
 
-import attrs
+import msgspec
 import trio
 
 from rpcnet._net.rpc.cancelled_calls import Cleanup
@@ -46,8 +46,7 @@ from .stubs import RemoteMethod
 _T = TypeVar("_T")
 
 
-@attrs.frozen(eq=False)
-class ChildSettings:
+class ChildSettings(msgspec.Struct, frozen=True, eq=False):
     """Settings that are shared by all children of a nursery."""
 
     limiter: AbstractAsyncContextManager[object]

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from random import Random
 from typing import Any
 
-import attrs
+import msgspec
 
 from rpcnet._core.balancing.resilience import RetryPolicy, RetryState
 from rpcnet._middleware.middleware import Middleware
@@ -25,8 +25,7 @@ from .caller import Caller
 from .targets import Target
 
 
-@attrs.frozen
-class OnePeer:
+class OnePeer(msgspec.Struct, frozen=True):
     """The peer at an address."""
 
     address: str

@@ -16,6 +16,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 import attrs
+import msgspec
 import trio
 
 from rpcnet._core.balancing.warm_policy import WarmPolicy, choose_warm_nodes
@@ -28,13 +29,12 @@ _GATHER = 0.5
 """Seconds for which events are collected before they are processed, because workers often join together."""
 
 
-@attrs.frozen(eq=False)
-class ConnectionPrewarmer:
+class ConnectionPrewarmer(msgspec.Struct, frozen=True, eq=False):
     """The connections that a client keeps open, over all its blocks."""
 
     endpoint: Endpoint
     """Owns the connections."""
-    blocks: dict[WarmBlock, None] = attrs.field(factory=dict)
+    blocks: dict[WarmBlock, None] = msgspec.field(default_factory=dict)
     """The ``keep_warm`` blocks that are open."""
 
     def kept(self) -> int:

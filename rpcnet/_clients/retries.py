@@ -27,7 +27,7 @@ from math import inf
 from random import Random
 from typing import TypeAlias, TypeVar, cast
 
-import attrs
+import msgspec
 import trio
 
 from rpcnet._core.balancing.resilience import OUTAGE_MEMORY, Prospect, RetryBudget, RetryPolicy, RetryState
@@ -218,7 +218,7 @@ class RetryingCaller(PeerChoice[P]):
         target.keys.use(rule)
         body = await target.keys.added_to(request.body)
         peer = self._select(target, body, request.state) or await self._wait_for_peer(target, body)
-        return attrs.evolve(request, body=body), peer
+        return msgspec.structs.replace(request, body=body), peer
 
     async def _next_attempt(self, request: Request, error: StatusError, peer: P) -> Attempt[P] | None:
         """Wait for the time of the next attempt, and start it; None if there is no further attempt."""

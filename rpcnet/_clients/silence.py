@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import math
 
-import attrs
+import msgspec
 
 from rpcnet._core.balancing.ejections import ALL_METHODS, KEYS_STAY, Ejection, Ejections, Reason, Tie
 from rpcnet._net.endpoint import Endpoint
@@ -34,8 +34,7 @@ _DIAL_TICKS = 5
 _ROUND_TRIPS = 3
 
 
-@attrs.define(eq=False)
-class _Wait:
+class _Wait(msgspec.Struct, eq=False):
     """The wait for a sign of life from one node: an acknowledgement, or the end of a dial.
 
     :meth:`Silence.tick` moves a wait through these steps:

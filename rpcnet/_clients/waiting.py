@@ -59,7 +59,7 @@ from math import inf
 from random import Random
 from typing import Any, Protocol, TypeAlias, cast
 
-import attrs
+import msgspec
 import trio
 
 from rpcnet._core.balancing.ejections import Nodes
@@ -135,13 +135,12 @@ class Client(Protocol):
         """
 
 
-@attrs.define(eq=False)
-class _Method:
+class _Method(msgspec.Struct, eq=False):
     """What the queue knows about a method for which a worker has announced slots."""
 
     rule: SlotRule
     """The latest announcement of its slots. If workers differ, :meth:`WaitingCalls.learn` chooses among them."""
-    policies: BoundedDict[_Key, QueuePolicy] = attrs.field(factory=lambda: BoundedDict(_MAX_POLICIES))
+    policies: BoundedDict[_Key, QueuePolicy] = msgspec.field(default_factory=lambda: BoundedDict(_MAX_POLICIES))
     """The policy of each group, which refuses calls that would be late. It is kept here to outlast its group.
 
     A shared policy would miss the overload of one group while another group keeps running empty.
@@ -225,8 +224,7 @@ class _Group:
         return self._queue.broken_slots(self.target) if self.avoided else 0
 
 
-@attrs.define(eq=False)
-class _Wait:
+class _Wait(msgspec.Struct, eq=False):
     """What the queue keeps for one waiting call."""
 
     group: _Group

@@ -37,7 +37,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
-import attrs
+import msgspec
 import trio
 
 from rpcnet._core.handover.messages import Admit, Discard, Drain, Key, Lease, Order, Recall, RecallAll, key_of
@@ -110,8 +110,7 @@ class State(enum.Enum):
 _OPEN = State.OPEN  # In Python 3.11, looking up a member of an enum is slow.
 
 
-@attrs.define(eq=False)
-class _Entry:
+class _Entry(msgspec.Struct, eq=False):
     text: str
     """The key as a string."""
     key: Key
@@ -120,7 +119,7 @@ class _Entry:
     start: Callable[[], Any]
     """Calls the loading method."""
     state: State = State.WAITING
-    line: list[Block | None] = attrs.field(factory=list)
+    line: list[Block | None] = msgspec.field(default_factory=list)
     """The blocks in the order of their arrival. None is the mark at which the value is closed."""
     claim: int = 0
     value: Any = None

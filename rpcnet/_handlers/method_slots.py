@@ -23,6 +23,7 @@ import math
 from collections.abc import Callable, Collection, Sequence
 
 import attrs
+import msgspec
 
 from rpcnet._core.calls.bodies import SlotKind, SlotRule
 from rpcnet._core.calls.queue_policy import QueuePolicy
@@ -33,8 +34,7 @@ from rpcnet._net.rpc.server_session import ServerSession
 from rpcnet.config import RpcConfig
 
 
-@attrs.define(eq=False)
-class RunLimit:
+class RunLimit(msgspec.Struct, eq=False):
     """How many handlers of one kind may run at once on a node."""
 
     what: str
@@ -178,12 +178,11 @@ class MethodSlots:
         return held if service is None else [call for call in held if service.methods[call.number] is self]
 
 
-@attrs.define(eq=False)
-class ServiceSlots:
+class ServiceSlots(msgspec.Struct, eq=False):
     """The slots of a service with ``concurrency``."""
 
     concurrency: int
-    methods: dict[int, MethodSlots] = attrs.field(factory=dict)
+    methods: dict[int, MethodSlots] = msgspec.field(default_factory=dict)
     """The slots of each of its methods, by method number."""
 
     def allowed(self, usage: Usage) -> int:

@@ -50,7 +50,7 @@ import math
 from collections.abc import Callable
 from typing import cast
 
-import attrs
+import msgspec
 import trio
 
 from rpcnet._core.calls.calls import Returned
@@ -77,8 +77,7 @@ _LINGERS_AFTER = 2.0
 _WARNING_INTERVAL = 60.0
 
 
-@attrs.frozen
-class _HeldScope:
+class _HeldScope(msgspec.Struct, frozen=True):
     """Cancels a held call; see ``HandlerScope``."""
 
     cancel: Callable[[], None]

@@ -79,7 +79,7 @@ def installation(own_files: Iterable[Path], added: Iterable[str] = ()) -> Instal
     # `Closure` adds all that these distributions require, and explains the fields of the result below.
     # rpcnet imports some dependencies only later. They are named here, because rpcnet has no metadata that lists them
     # if it is only a directory on `sys.path`.
-    closure = Closure(installed, [*used, "trio", "aioquic", "cbor2", "pathspec"], added)
+    closure = Closure(installed, [*used, "trio", "aioquic", "cbor2", "msgspec", "pathspec"], added)
 
     # The host gets a copy of the script's rpcnet. If any of these files changes, the host needs a new environment.
     digest = hashlib.sha256()

@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import attrs
+import msgspec
 
 from rpcnet._types.annotation_cache import CACHE_CLEARERS
 from rpcnet._types.annotations import fields_of, is_secret, parts
@@ -43,8 +44,7 @@ from .services import JsonClass
 from .styles import Style
 
 
-@attrs.frozen(eq=False)
-class JsonField:
+class JsonField(msgspec.Struct, frozen=True, eq=False):
     """How JSON shows one field of a class."""
 
     field: Field
@@ -71,8 +71,7 @@ class JsonField:
         return attrs.NOTHING if is_field_info(self.field.default) else self.field.default
 
 
-@attrs.frozen(eq=False)
-class Layout:
+class Layout(msgspec.Struct, frozen=True, eq=False):
     """How JSON shows the objects of a class."""
 
     fields: Mapping[str, JsonField]
@@ -80,7 +79,7 @@ class Layout:
     """pydantic's adapter, if the class is one of pydantic's."""
     is_customised: bool = False
     """Whether the adapter writes the whole object."""
-    computed: Mapping[str, str] = attrs.field(factory=dict)
+    computed: Mapping[str, str] = msgspec.field(default_factory=dict)
     """The names in responses of the computed fields, which the adapter writes, by the names of their properties."""
     tag: tuple[str, str | int] | None = None
     """The key and the value by which msgspec tells the class from others."""
@@ -129,7 +128,9 @@ def _field(field: Field, written: Any, style: Style) -> JsonField:
 def _with_metadata(field: JsonField, metadata: Mapping[str, Any]) -> JsonField:
     """Apply the metadata of a dataclass's field, which pydantic reads as the arguments of ``Field``."""
     is_excluded = field.is_excluded or bool(metadata.get("exclude"))
-    return attrs.evolve(field, is_excluded=is_excluded, exclude_if=metadata.get("exclude_if") or field.exclude_if)
+    return msgspec.structs.replace(
+        field, is_excluded=is_excluded, exclude_if=metadata.get("exclude_if") or field.exclude_if
+    )
 
 
 def _struct(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout:
@@ -138,7 +139,9 @@ def _struct(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout:
     keys = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
     return Layout(
         {
-            name: attrs.evolve(field, key=keys[name] if style is Style.FASTAPI else name, aliases=(keys[name],))
+            name: msgspec.structs.replace(
+                field, key=keys[name] if style is Style.FASTAPI else name, aliases=(keys[name],)
+            )
             for name, field in fields.items()
         },
         tag=None if config.tag is None else (config.tag_field, config.tag),
@@ -160,12 +163,12 @@ def _pydantic(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout
     def complete(name: str, field: JsonField) -> JsonField:
         """Return a field with the settings from the core schema. A field that the schema lacks is never written."""
         if name not in field_schemas:
-            return attrs.evolve(field, is_excluded=True)
+            return msgspec.structs.replace(field, is_excluded=True)
         settings = field_schemas[name]
         # A field has a `delegate` if rpcnet has no converter for its type. A partly typed field is like `Filter | Any`:
         # rpcnet treats it as plain data, but pydantic's validation may have put a `Filter` into it.
         needs_pydantic = field.field.delegate is not None or is_partly_typed(field.field.annotation)
-        return attrs.evolve(
+        return msgspec.structs.replace(
             field,
             key=(by_alias and settings.get("serialization_alias")) or name,
             aliases=_simple_aliases(settings.get("validation_alias")) or field.aliases,

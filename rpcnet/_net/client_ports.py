@@ -21,6 +21,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 
 import attrs
+import msgspec
 import trio
 from trio.lowlevel import enable_ki_protection
 
@@ -43,8 +44,7 @@ _BINDS = {
 """The address to bind, by ``(whether it is for IPv6, whether it is only for this machine)``."""
 
 
-@attrs.frozen(eq=False)
-class Route:
+class Route(msgspec.Struct, frozen=True, eq=False):
     """One way to reach a peer."""
 
     endpoint: Endpoint
@@ -160,8 +160,7 @@ async def bind_all(
         raise refusals[0]
 
 
-@attrs.frozen
-class Resolved:
+class Resolved(msgspec.Struct, frozen=True):
     """The results of the lookups for some addresses."""
 
     ips: dict[str, list[str]]

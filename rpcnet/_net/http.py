@@ -24,6 +24,7 @@ from urllib.parse import unquote
 
 import attrs
 import h11
+import msgspec
 import trio
 
 from rpcnet._core.addresses import check_setting, format_address, parse_address
@@ -49,8 +50,7 @@ _LOG_INTERVAL = 60.0  # Seconds between two warnings about such errors.
 log = logging.getLogger("rpcnet.http")
 
 
-@attrs.frozen(eq=False)
-class HttpListener:
+class HttpListener(msgspec.Struct, frozen=True, eq=False):
     """The listening sockets of one TCP address."""
 
     url: str
@@ -135,13 +135,12 @@ class _PatientListener(trio.abc.Listener[trio.SocketStream]):
         await self.listener.aclose()
 
 
-@attrs.frozen(eq=False)
-class _Connection:
+class _Connection(msgspec.Struct, frozen=True, eq=False):
     """One connection, which carries one request after the other."""
 
     app: ASGIApp
     stream: trio.SocketStream
-    http: h11.Connection = attrs.field(factory=lambda: h11.Connection(h11.SERVER))
+    http: h11.Connection = msgspec.field(default_factory=lambda: h11.Connection(h11.SERVER))
 
     @property
     def is_idle(self) -> bool:

@@ -19,6 +19,7 @@ from functools import lru_cache
 from typing import TypeAlias
 
 import attrs
+import msgspec
 import trio
 
 from rpcnet._core.membership.exchanges import ReceivedRecord
@@ -37,8 +38,7 @@ Several kinds can have the same name, and are counted together under that first 
 """
 
 
-@attrs.frozen
-class ReceivedDatagram:
+class ReceivedDatagram(msgspec.Struct, frozen=True):
     """A decrypted membership datagram."""
 
     payload: bytes
@@ -59,8 +59,7 @@ class ReceivedRecords:
     """Set when membership has merged the records."""
 
 
-@attrs.frozen
-class ReceivedRefusal:
+class ReceivedRefusal(msgspec.Struct, frozen=True):
     """A report by the network that nothing listens at an address; only a hint, because it is easily forged."""
 
     address: str

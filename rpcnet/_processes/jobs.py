@@ -30,7 +30,7 @@ import zlib
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Sequence
 
-import attrs
+import msgspec
 import trio
 
 from rpcnet._core.balancing.places import Failure, Places
@@ -62,8 +62,7 @@ _USUAL_ATTEMPTS = RetryPolicy().max_attempts
 """After how many attempts a caller is assumed to give up. The node does not know the caller's own policy."""
 
 
-@attrs.frozen(eq=False)
-class Retry:
+class Retry(msgspec.Struct, frozen=True, eq=False):
     """A job that has failed in this pool before."""
 
     route: Route
@@ -78,13 +77,12 @@ class Retry:
         return tuple(sorted([failure.place for failure in self.failures]))
 
 
-@attrs.define(eq=False)
-class _Queue:
+class _Queue(msgspec.Struct, eq=False):
     """The retries of one method that have failed in the same processes. Only the oldest retry looks for a slot."""
 
-    lock: trio.Lock = attrs.Factory(trio.Lock)
+    lock: trio.Lock = msgspec.field(default_factory=trio.Lock)
     """Held by the oldest retry."""
-    retries: dict[Retry, None] = attrs.Factory(dict)
+    retries: dict[Retry, None] = msgspec.field(default_factory=dict)
     """An ordered set, the oldest retry first."""
 
 

@@ -27,7 +27,7 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-import attrs
+import msgspec
 import trio
 
 from .logs import is_received, on_confirmation, pickled
@@ -41,8 +41,7 @@ MAX_WAITING = 10_000
 _CHECK_INTERVAL = 0.05
 
 
-@attrs.define(eq=False)
-class _Entry:
+class _Entry(msgspec.Struct, eq=False):
     """A record that no worker process has confirmed yet."""
 
     record: logging.LogRecord

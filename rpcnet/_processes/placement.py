@@ -32,7 +32,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import cast
 
-import attrs
+import msgspec
 
 from rpcnet._core.balancing.affinity import bucket_of, process_order
 from rpcnet._handlers.loaded_entries import Entry
@@ -70,8 +70,7 @@ def movable_buckets(entry: Entry) -> list[int]:
     return sorted(argument_buckets & routing_buckets)
 
 
-@attrs.define
-class _Shortage:
+class _Shortage(msgspec.Struct):
     """The latest occasion on which a value of a service was thrashing, and its key could not move."""
 
     method: str
@@ -79,7 +78,7 @@ class _Shortage:
     at: float
     spare_after: float
     """Seconds for which a process must have had room to become spare."""
-    spare: set[int] = attrs.field(factory=set)
+    spare: set[int] = msgspec.field(default_factory=set)
     """The indexes of the processes that have become spare since then."""
 
 

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import attrs
+import msgspec
 
 from rpcnet._core.scheduling.messages import PATIENT_AFTER
 
 from .process import State, WorkerProcess
 
 
-@attrs.define(eq=False)
-class Seat:
+class Seat(msgspec.Struct, eq=False):
     """A seat in the pool, which processes with the same index fill one after another.
 
     The seat's task, ``PoolSupervisor._keep_filled``, repeats these steps:

@@ -54,7 +54,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import IO, Any, NamedTuple, Protocol
 
-import attrs
+import msgspec
 import trio
 
 from rpcnet._core.calls.calls import status_error_of
@@ -152,8 +152,7 @@ class UnaryResponse:
         return self.result
 
 
-@attrs.define(eq=False)
-class SentCall:
+class SentCall(msgspec.Struct, eq=False):
     """A call in a worker process. It is a *job* if its method has ``concurrency``."""
 
     process: WorkerProcess

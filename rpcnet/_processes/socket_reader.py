@@ -25,7 +25,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-import attrs
+import msgspec
 import trio
 from trio.lowlevel import enable_ki_protection
 
@@ -40,13 +40,12 @@ _MAX_SOCKETS_PER_ROUND = 32
 """If more sockets are readable, the next round begins with the remaining sockets; see epoll_wait(2)."""
 
 
-@attrs.define(eq=False)
-class _Source:
+class _Source(msgspec.Struct, eq=False):
     """A socket that is being read."""
 
     sock: ProcessSocket
     take: Callable[[list[Frame]], None]
-    ended: trio.Event = attrs.Factory(trio.Event)
+    ended: trio.Event = msgspec.field(default_factory=trio.Event)
     error: Exception | None = None
 
 

@@ -27,7 +27,7 @@ from contextlib import (
 from functools import partial
 from typing import Any, TypeVar
 
-import attrs
+import msgspec
 
 from rpcnet.errors import CallCancelled, ConfigError
 
@@ -43,8 +43,7 @@ AsyncAround = Sequence[Callable[[], AbstractAsyncContextManager[object]]]
 _MARK = "__rpcnet_around_calls__"
 
 
-@attrs.frozen
-class AroundCalls:
+class AroundCalls(msgspec.Struct, frozen=True):
     """What surrounds the handlers of a service object."""
 
     in_thread: Around | None = None

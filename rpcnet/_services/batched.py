@@ -33,7 +33,7 @@ import typing
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Protocol, TypeAlias, TypeVar, overload
 
-import attrs
+import msgspec
 
 from rpcnet._types.annotations import describe, union_members
 from rpcnet._types.arrays import read_array_type
@@ -60,8 +60,7 @@ _RPC_MARK = "__rpcnet_rpc__"
 _LISTS = (list, collections.abc.Sequence)
 
 
-@attrs.frozen(eq=False)
-class Batching:
+class Batching(msgspec.Struct, frozen=True, eq=False):
     """What ``@batched`` has recorded about a method."""
 
     function: Callable[..., Any]

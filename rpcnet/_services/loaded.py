@@ -41,6 +41,7 @@ from contextlib import (
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
 import attrs
+import msgspec
 
 from rpcnet._util.checks import check_whole, is_between
 from rpcnet._util.context import own_node, served_call
@@ -90,8 +91,7 @@ class LoadedStatistics:
     """Exclusive values that were given up without their save."""
 
 
-@attrs.frozen(eq=False)
-class Loader:
+class Loader(msgspec.Struct, frozen=True, eq=False):
     """What ``@loaded`` has recorded about a method."""
 
     function: Callable[..., Any]

@@ -42,6 +42,7 @@ from contextvars import ContextVar
 from typing import Any
 
 import attrs
+import msgspec
 
 from rpcnet.errors import ConfigError
 
@@ -347,7 +348,8 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
     fields = constrained_fields(described.type, class_fields(described.type))
     if described.arguments:
         fields = {
-            name: attrs.evolve(field, annotation=_filled(field.annotation, described)) for name, field in fields.items()
+            name: msgspec.structs.replace(field, annotation=_filled(field.annotation, described))
+            for name, field in fields.items()
         }
     # Plain classes, here, and typed dicts, below, can only narrow their fields. pydantic's classes can also delegate.
     if not is_typed_dict(described.type) and not _is_pydantic(described):
@@ -397,7 +399,7 @@ def _key_without_opaque(field: Field) -> Field:
         rest = type(None)  # The dict can still be sent as long as it has no value for this key.
     if rest is OPAQUE or rest is field.annotation:
         return field
-    return attrs.evolve(field, annotation=rest, declared=field.annotation)
+    return msgspec.structs.replace(field, annotation=rest, declared=field.annotation)
 
 
 def _pydantic_field(owner: Annotation, field: Field) -> Field:
@@ -424,7 +426,7 @@ def _pydantic_field(owner: Annotation, field: Field) -> Field:
         return delegated(owner.type, field) if field.is_optional else field
     if rest is not field.annotation and _has_converter(rest):
         # rpcnet can convert what is left, so narrowing is enough.
-        return attrs.evolve(field, annotation=rest, declared=field.annotation)
+        return msgspec.structs.replace(field, annotation=rest, declared=field.annotation)
     return delegated(owner.type, field)
 
 
@@ -462,7 +464,7 @@ def _with_known_members(field: Field) -> Field:
         return field
     if rest is field.annotation or rest is OPAQUE or rest is type(None):
         return field
-    return attrs.evolve(field, annotation=rest, declared=field.declared or field.annotation, is_partial=True)
+    return msgspec.structs.replace(field, annotation=rest, declared=field.declared or field.annotation, is_partial=True)
 
 
 def _may_hold_other_types(owner: Annotation, field: Field) -> bool:

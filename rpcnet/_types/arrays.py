@@ -26,6 +26,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import attrs
+import msgspec
 
 from rpcnet._util.json_budget import spend_on_json
 
@@ -104,8 +105,7 @@ class EncodedArray(TypedArray):
     """The elements. They count in comparisons, because arguments may be the key of a cache."""
 
 
-@attrs.frozen
-class ArrayType:
+class ArrayType(msgspec.Struct, frozen=True):
     """What an annotation demands of an array."""
 
     elements: tuple[str, ...] = ()

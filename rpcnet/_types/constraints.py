@@ -10,7 +10,7 @@ The rules of this file:
 * The constraints on one type become a single :class:`Constraint`, and all other metadata is removed. The codec only
   checks ``Constraint`` objects.
 * The fields of pydantic and msgspec classes are not rewritten, because their own library checks them.
-* pydantic or msgspec does the checking, at the receiver. Neither is imported unless an annotation has constraints.
+* pydantic or msgspec does the checking, at the receiver. pydantic is only imported if an annotation has constraints.
 * A constraint that cannot be checked, for example because its library is missing, makes the annotation unsupported.
 * A constraint on a union applies to each member except None.
 * A validator may return another value than it got, for example a stripped string. For an argument, the handler gets

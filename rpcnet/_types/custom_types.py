@@ -20,6 +20,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import attrs
+import msgspec
 
 from .constraints import with_constraints
 from .fields import Unsupported
@@ -44,8 +45,7 @@ WITH_JSON_FORM = ("pandas.DataFrame", "pandas.Series", "polars.DataFrame", "pola
 """The library types, apart from protobuf messages, that have a :class:`JsonForm`."""
 
 
-@attrs.frozen
-class JsonForm:
+class JsonForm(msgspec.Struct, frozen=True):
     """How JSON shows the objects of a class whose encoding people could not read.
 
     ``CustomType.decode`` accepts this form too, except for protobuf messages.
@@ -57,8 +57,7 @@ class JsonForm:
     """Returns the value that JSON shows for an object."""
 
 
-@attrs.frozen
-class CustomType:
+class CustomType(msgspec.Struct, frozen=True):
     """How the objects of a class become values of a supported type, and back."""
 
     sent_as: Any
@@ -104,7 +103,7 @@ def library_type(name: str) -> CustomType:
     except (ImportError, AttributeError) as error:
         extra = library.partition(".")[0].removeprefix("py")  # The extra for pyarrow is called "arrow".
         raise Unsupported(f"it needs the packages of rpcnet's extra '{extra}' ({error})") from None
-    return attrs.evolve(conversion, library_name=name, has_public_errors=True)
+    return msgspec.structs.replace(conversion, library_name=name, has_public_errors=True)
 
 
 def _library_name(cls: type) -> str:

@@ -37,7 +37,7 @@ import typing
 from collections.abc import Callable, Mapping
 from typing import Annotated, Any
 
-import attrs
+import msgspec
 
 from .aliases import QUALIFIERS, alias_value, is_alias, without_alias
 from .arrays import is_array
@@ -247,7 +247,7 @@ def delegated(cls: Any, field: Field) -> Field:
     delegate = Delegate(
         dump, with_work_limit(parse, parts), hashes=any(map(_hashes, parts)), parses_text="json" in kinds
     )
-    return attrs.evolve(field, annotation=Any, delegate=delegate, declared=field.annotation)
+    return msgspec.structs.replace(field, annotation=Any, delegate=delegate, declared=field.annotation)
 
 
 def has_costly_extra(cls: Any) -> bool:
@@ -302,7 +302,7 @@ def with_delegates(model: Model, fields: Mapping[str, Field]) -> Model:
     build = functools.partial(_build, model.build, fields)
     # Building an object may change its fields (`has_code`). The receiver must not set them back to the values that have
     # arrived (`can_restore`; see `codec/rebuilding.py`), because the value of a delegated field arrives as JSON data.
-    return attrs.evolve(model, fields=fields, build=build, has_code=True, can_restore=False)
+    return msgspec.structs.replace(model, fields=fields, build=build, has_code=True, can_restore=False)
 
 
 def check_lengths(fields: Mapping[str, Field], values: Mapping[str, Any]) -> None:

@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Mapping
 from typing import Any
 
-import attrs
+import msgspec
 
 from .constraints import with_constraints
 from .fields import Field, Unsupported, type_hints
@@ -52,7 +52,10 @@ def constrained_fields(cls: type, fields: Mapping[str, Field]) -> Mapping[str, F
             if name in fields and not is_checked
         }
     changes = _CONSTRAINED[cls]
-    return {name: attrs.evolve(old, **changes[name]) if changes.get(name) else old for name, old in fields.items()}
+    return {
+        name: msgspec.structs.replace(old, **changes[name]) if changes.get(name) else old
+        for name, old in fields.items()
+    }
 
 
 def _constraint_changes(hint: Any, where: str, default: Any) -> dict[str, Any]:

@@ -34,6 +34,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import attrs
+import msgspec
 
 from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ApplicationError
@@ -62,8 +63,7 @@ class Unsupported(Exception):
     """
 
 
-@attrs.frozen(eq=False)
-class Delegate:
+class Delegate(msgspec.Struct, frozen=True, eq=False):
     """How pydantic converts a field for which rpcnet has no converter. The field is then sent as pydantic's JSON data.
 
     See ``delegation.py``.
@@ -79,8 +79,7 @@ class Delegate:
     """Whether the annotation has a ``Json[...]``, whose text may hold further containers."""
 
 
-@attrs.frozen(eq=False)
-class Field:
+class Field(msgspec.Struct, frozen=True, eq=False):
     """A field of a class."""
 
     name: str
@@ -122,8 +121,7 @@ class Field:
         return default
 
 
-@attrs.frozen(eq=False)
-class Model:
+class Model(msgspec.Struct, frozen=True, eq=False):
     """How the objects of a class are taken apart and created. It exists for every class, not only for pydantic's."""
 
     fields: Mapping[str, Field]
@@ -301,7 +299,7 @@ def _with_pydantic(field: Field, info: Any) -> Field:
         default = attrs.Factory(info.default_factory)
     argument = info.validation_alias if isinstance(info.validation_alias, str) else field.name
     is_taken = field.argument is not None and info.init is not False
-    return attrs.evolve(field, argument=argument if is_taken else None, default=default)
+    return msgspec.structs.replace(field, argument=argument if is_taken else None, default=default)
 
 
 def _hint(cls: type, field: Any, hints: Mapping[str, Any]) -> Any:
@@ -332,8 +330,7 @@ def _validator(field: Any) -> Callable[[Any, Any], object]:
     return lambda instance, value: field.validator(instance, field, value)
 
 
-@attrs.frozen(eq=False)
-class OwnCode:
+class OwnCode(msgspec.Struct, frozen=True, eq=False):
     """The code that a class runs when an object is created, besides storing the fields."""
 
     run: Callable[[Any], object]

@@ -24,7 +24,6 @@ from __future__ import annotations
 import dataclasses
 import datetime as dt
 import enum
-import importlib
 import sys
 import types
 import typing
@@ -33,6 +32,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 import attrs
+import msgspec
 
 from .delegation import with_delegates
 from .fields import EXTRA_KEY, Field, Model, Unsupported, is_default, plain_model, type_hints
@@ -231,7 +231,7 @@ def _is_required(cls: Any, name: str, hint: Any) -> bool:
     return origin is typing.Required or (origin is not typing.NotRequired and name in cls.__required_keys__)
 
 
-def _struct_fields(msgspec: Any, cls: Any, hints: Mapping[str, Any]) -> dict[str, Field]:
+def _struct_fields(cls: Any, hints: Mapping[str, Any]) -> dict[str, Field]:
     """Return the fields of a msgspec struct."""
     fields = {}
     for info in msgspec.structs.fields(cls):
@@ -249,19 +249,12 @@ def _struct_fields(msgspec: Any, cls: Any, hints: Mapping[str, Any]) -> dict[str
 
 def _struct(cls: Any) -> Model:
     """Return the ``Model`` of a msgspec struct."""
-    msgspec: Any = importlib.import_module("msgspec")
     hints = type_hints(cls)
-    fields = _struct_fields(msgspec, cls, hints)
-    encoded_names = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))  # msgspec's aliases
+    fields = _struct_fields(cls, hints)
     # msgspec rejects some members of enums, and needs their numbers instead; see `_enum_number`. This dict has a
     # function for each field that may contain such a member, at any depth.
     enum_adapters = field_adapters(hints, _enum_number)
     defaults = [(name, field.default) for name, field in fields.items() if field.is_optional]
-
-    # Before 0.20, msgspec aborts the process if it reads the fields from the attributes of an object, and
-    # `__post_init__` then assigns a container. So if that could happen, `build` passes the fields as a dict.
-    is_old = [int(part) for part in msgspec.__version__.split(".")[:2]] < [0, 20]
-    needs_dict = is_old and hasattr(cls, "__post_init__") and not cls.__struct_config__.array_like
 
     def build(values: dict[str, Any]) -> Any:
         # Unlike the constructor, `msgspec.convert` validates the fields. It reads them from this object's attributes.
@@ -273,9 +266,6 @@ def _struct(cls: Any) -> Model:
             if name in values and is_default(values[name], default):
                 # Let msgspec fill the default in. It does not validate defaults, so a class may have an invalid one.
                 delattr(source, name)
-        if needs_dict:
-            by_encoded_name = {encoded_names[name]: value for name, value in vars(source).items()}
-            return msgspec.convert(by_encoded_name, cls, from_attributes=True)
         return msgspec.convert(source, cls, from_attributes=True)
 
     def without_unset(value: Any) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import attrs
+import msgspec
 from google.protobuf.descriptor import FieldDescriptor
 
 Schema = dict[str, Any]
@@ -79,8 +79,7 @@ def is_repeated(field: Any) -> bool:
     return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
 
 
-@attrs.frozen
-class MessageSchemas:
+class MessageSchemas(msgspec.Struct, frozen=True):
     """The result of :func:`json_schemas`."""
 
     root: Schema

@@ -44,6 +44,7 @@ from types import SimpleNamespace, UnionType
 from typing import Any
 
 import attrs
+import msgspec
 
 from rpcnet._util.introspection import own_annotations
 
@@ -191,7 +192,7 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
     if cls.__pydantic_config__.get("extra") == "allow":
         # Extra attributes are not sent, so the sender must check that an object has none. Only the Python codec does
         # that, and `has_code` keeps the faster native codec away from the class.
-        return attrs.evolve(model, has_code=True, private=_extra_attributes)
+        return msgspec.structs.replace(model, has_code=True, private=_extra_attributes)
     return model
 
 

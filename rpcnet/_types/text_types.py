@@ -14,15 +14,14 @@ import zoneinfo
 from collections.abc import Callable
 from typing import Any
 
-import attrs
+import msgspec
 
 from .fields import Unsupported
 from .models import is_url_class
 from .time_zones import zone_keys
 
 
-@attrs.frozen
-class TextType:
+class TextType(msgspec.Struct, frozen=True):
     """How the values of an annotation become a string, and back."""
 
     classes: tuple[type, ...]

@@ -19,7 +19,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-import attrs
+import msgspec
 
 _MAX_STATES = 1000
 _MAX_STEPS = 1024
@@ -49,8 +49,7 @@ class Unsupported(ValueError):
         self.position = position
 
 
-@attrs.frozen(eq=False)
-class _Character:
+class _Character(msgspec.Struct, frozen=True, eq=False):
     """A state that is left by reading one character."""
 
     meaning: re.Pattern[str]
@@ -58,8 +57,7 @@ class _Character:
     """The number of the next state."""
 
 
-@attrs.frozen(eq=False)
-class _Anchor:
+class _Anchor(msgspec.Struct, frozen=True, eq=False):
     """A state that can only be passed at one end of the text."""
 
     is_start: bool
@@ -199,7 +197,7 @@ class Pattern:
         """Add the states for a syntax tree, which lead to the state ``after``. Return the number of the first state."""
         match node:
             case _Character() | _Anchor():
-                return self._add(attrs.evolve(node, after=after))
+                return self._add(msgspec.structs.replace(node, after=after))
             case _Sequence(parts=parts):
                 for part in reversed(parts):
                     after = self._place(part, after)
@@ -235,18 +233,15 @@ class Pattern:
         return len(self._states) - 1
 
 
-@attrs.frozen(eq=False)
-class _Sequence:
+class _Sequence(msgspec.Struct, frozen=True, eq=False):
     parts: list[_Node]
 
 
-@attrs.frozen(eq=False)
-class _Either:
+class _Either(msgspec.Struct, frozen=True, eq=False):
     branches: list[_Node]
 
 
-@attrs.frozen(eq=False)
-class _Repeated:
+class _Repeated(msgspec.Struct, frozen=True, eq=False):
     part: _Node
     least: int
     most: int | None

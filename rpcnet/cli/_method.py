@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import attrs
+import msgspec
 import trio
 
 import rpcnet
@@ -142,8 +143,7 @@ def _contract_and_values(description: Mapping[str, Any], method: MethodSchema) -
     return json_contract(description, Style.RPCNET, inputs_with_messages(method), values=values, parses=True), values
 
 
-@attrs.frozen(eq=False)
-class DescribedMethod:
+class DescribedMethod(msgspec.Struct, frozen=True, eq=False):
     """A method of a node, ready to be called."""
 
     method: MethodSchema

@@ -32,8 +32,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import attrs
 import click
+import msgspec
 import trio
 
 import rpcnet
@@ -76,8 +76,7 @@ def can_resume(method: MethodSchema) -> bool:
     return False
 
 
-@attrs.frozen(eq=False)
-class Resumption:
+class Resumption(msgspec.Struct, frozen=True, eq=False):
     """A call that resumes the transfer of a file."""
 
     transfer_method: DescribedMethod
@@ -110,7 +109,7 @@ class Resumption:
         sha256 = await self._hash_of_source(files.source)
         if start and sha256 is None and not self._user_arguments().get(_HASH):
             _warn(f"cannot check the {start} bytes that were saved: {method.full_name} has no parameter {_HASH}")
-        return self._arguments(start, sha256), attrs.evolve(files, start=start)
+        return self._arguments(start, sha256), msgspec.structs.replace(files, start=start)
 
     async def _prepare_download(self, files: Transfer, target: Path) -> tuple[list[Any], Transfer] | None:
         """Do the work of :meth:`prepare` for ``--output``."""
@@ -122,7 +121,7 @@ class Resumption:
         if sha256 is not None:
             if not start and exists and sha256.lower() == await _hash_of(target):
                 return None  # There is no part, and the finished file is the right one.
-            return self._arguments(start), attrs.evolve(files, start=start, sha256=sha256)
+            return self._arguments(start), msgspec.structs.replace(files, start=start, sha256=sha256)
 
         # Without a hash and without a part, start from the beginning.
         reason = f"there is no method {self.transfer_method.method.service}.{_HASH}"
@@ -139,7 +138,7 @@ class Resumption:
         if unchecked:
             _warn(f"cannot check the first {unchecked} of the {start} bytes that were saved: {reason}")
         # The service starts at `unchecked`, but the file continues at `start`: the overlap is compared, and not saved.
-        return self._arguments(unchecked), attrs.evolve(files, start=start, overlap=overlap)
+        return self._arguments(unchecked), msgspec.structs.replace(files, start=start, overlap=overlap)
 
     def _user_arguments(self) -> dict[str, Any]:
         """Return the arguments from the command line, by name."""

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeAlias
 
-import attrs
+import msgspec
 
 from rpcnet._core.schemas.schema import MethodSchema
 from rpcnet._core.schemas.wire_forms import show
@@ -39,8 +39,7 @@ async def counted(blocks: AsyncIterator[bytes], progress: Callable[[int], None] 
             progress(position)
 
 
-@attrs.frozen
-class Transfer:
+class Transfer(msgspec.Struct, frozen=True):
     """The files of one call."""
 
     source: Path | None = None

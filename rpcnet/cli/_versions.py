@@ -20,7 +20,7 @@ import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Protocol, TypeVar
 
-import attrs
+import msgspec
 import trio
 
 import rpcnet
@@ -59,8 +59,7 @@ _AT_ONCE = 16
 """The number of nodes to ask concurrently."""
 
 
-@attrs.frozen(eq=False)
-class Member:
+class Member(msgspec.Struct, frozen=True, eq=False):
     """A node that can be asked."""
 
     name: str
@@ -79,8 +78,7 @@ class Member:
         return [service.name for service in services if not service.name.startswith(BUILTIN_PREFIX)]
 
 
-@attrs.frozen(eq=False)
-class Version:
+class Version(msgspec.Struct, frozen=True, eq=False):
     """One version of a service or of a method."""
 
     name: str

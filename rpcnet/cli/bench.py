@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Any
 
-import attrs
+import msgspec
 import trio
 from rich.console import Console
 
@@ -79,13 +79,12 @@ class Latencies:
         return None
 
 
-@attrs.define(eq=False)
-class _Result:
+class _Result(msgspec.Struct, eq=False):
     """The latencies of the successful calls of one measurement, and the number of failed calls by status."""
 
     seconds: float = 0.0
-    latencies: Latencies = attrs.field(factory=Latencies)
-    errors: Counter[str] = attrs.field(factory=Counter)
+    latencies: Latencies = msgspec.field(default_factory=Latencies)
+    errors: Counter[str] = msgspec.field(default_factory=Counter)
 
     def data(self) -> dict[str, Any]:
         return {

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Annotated
 
-import attrs
+import msgspec
 import trio
 from rich.table import Table
 
@@ -96,18 +96,17 @@ def calls(
     question.ask_members(ask, where=where, config=rpcnet.RpcConfig(tracebacks=stacks))
 
 
-@attrs.define(eq=False)
-class _Survey:
+class _Survey(msgspec.Struct, eq=False):
     """Collects the oldest calls of several nodes. The first three fields are the options of the command."""
 
     older_than: float
     limit: int
     stacks: bool
-    oldest: list[_Listed] = attrs.field(factory=list)
+    oldest: list[_Listed] = msgspec.field(default_factory=list)
     """At most ``limit`` calls, the oldest first."""
     total: int = 0
     """The number of matching calls on all nodes, including calls beyond the limit."""
-    errors: dict[str, rpcnet.StatusError] = attrs.field(factory=dict)
+    errors: dict[str, rpcnet.StatusError] = msgspec.field(default_factory=dict)
     """The error of each node whose answer is missing or incomplete, by the name of the node."""
 
     async def ask_all(self, members: Sequence[Member]) -> None:

@@ -11,6 +11,7 @@ from random import Random
 
 import attrs
 import cbor2
+import msgspec
 import trio
 import trio.testing
 from _session_bench import CODECS, NUMBERS, SMALL, Choices, Link, Pump, as_pump, table
@@ -43,7 +44,7 @@ HELLO = Hello(
     stream_window_bytes=SMALL.stream_window_bytes,
     services=TABLE.entries,
 )
-GREETING = encode_frame(FrameKind.HELLO, 0, body=encode_hello(attrs.evolve(HELLO, services=())))
+GREETING = encode_frame(FrameKind.HELLO, 0, body=encode_hello(msgspec.structs.replace(HELLO, services=())))
 WILD = (0, 1, 2, 77, 1 << 20, (1 << 32) - 1)
 ARGUMENTS: Mapping[str, tuple[tuple[object, ...], ...]] = {
     "add": ((3,),),
@@ -456,7 +457,7 @@ async def _keep_calling(session: ClientSession, number: int, done: list[int]) ->
 async def against_a_client(program: bytes) -> None:
     """Play a server against a client session with callers of all shapes."""
     pump, link = Pump(), Link(is_client=True)
-    session = ClientSession(as_pump(pump), SMALL, attrs.evolve(HELLO, services=()), on_end=lambda: None)
+    session = ClientSession(as_pump(pump), SMALL, msgspec.structs.replace(HELLO, services=()), on_end=lambda: None)
     session.attach(link)  # type: ignore[arg-type]
     link.attach(session)
     done: list[int] = []

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 
 import attrs
 import cbor2
+import msgspec
 import pytest
 import trio
 from _peer import PATIENCE, Peer, config, eventually, pattern
@@ -319,7 +320,7 @@ def twice(data: bytes) -> bytes:
 
 
 def hello_of(**changes: object) -> Callable[[RawClient], None]:
-    return lambda client: say_hello(client, attrs.evolve(HELLO, **changes))  # type: ignore[arg-type]
+    return lambda client: say_hello(client, msgspec.structs.replace(HELLO, **changes))  # type: ignore[arg-type]
 
 
 HELLO_FRAME = encode_frame(FrameKind.HELLO, 0, body=encode_hello(HELLO))
@@ -460,7 +461,7 @@ async def test_a_duplicate_call_id_closes_the_connection(limits: rpcnet.RpcConfi
 @pytest.mark.medium
 async def test_a_result_above_the_callers_limit_becomes_an_error_with_both_sizes(limits: rpcnet.RpcConfig) -> None:
     def misbehave(client: RawClient) -> None:
-        say_hello(client, attrs.evolve(HELLO, max_message_bytes=1000))
+        say_hello(client, msgspec.structs.replace(HELLO, max_message_bytes=1000))
         open_lane(client)
         client.write(4, call(1, number_of("give"), 5000))
 

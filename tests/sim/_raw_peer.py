@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 import attrs
+import msgspec
 import trio
 
 from rpcnet._core.calls.bodies import Hello, encode_hello
@@ -33,7 +34,7 @@ def hello(**changes: object) -> bytes:
         max_calls=1024,
         max_message_bytes=1 << 20,
     )
-    return encode_frame(FrameKind.HELLO, 0, body=encode_hello(attrs.evolve(usual, **changes)))  # type: ignore[arg-type]
+    return encode_frame(FrameKind.HELLO, 0, body=encode_hello(msgspec.structs.replace(usual, **changes)))  # type: ignore[arg-type]
 
 
 @attrs.define(eq=False)

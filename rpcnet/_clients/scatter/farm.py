@@ -32,6 +32,7 @@ from contextvars import ContextVar
 from typing import NamedTuple, Protocol
 
 import attrs
+import msgspec
 
 from rpcnet._clients.targets import Target
 from rpcnet._clients.wait_reasons import STALL, Explanation, WaitReason, report_stall
@@ -175,8 +176,7 @@ class Farm:
         self.code.stop()
 
 
-@attrs.define(eq=False)
-class Stage:
+class Stage(msgspec.Struct, eq=False):
     """The calls of one method that the items of a ``scatter`` make."""
 
     farm: Farm
@@ -184,7 +184,7 @@ class Stage:
     target: Target
     calls: float
     """How many calls the items have made so far; infinite if every item makes one."""
-    supply: Supply = attrs.field(factory=Supply)
+    supply: Supply = msgspec.field(default_factory=Supply)
     interval: float = _FIRST_INTERVAL
     """The seconds until the next poll."""
     age: float = 0.0

@@ -50,6 +50,7 @@ from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
 import attrs
+import msgspec
 
 from rpcnet._clients.captured import CallInTask
 from rpcnet._clients.nursery import check_concurrency
@@ -75,8 +76,7 @@ _ITEM_OVERHEAD = 1024
 _LARGE_BYTES = 64 << 10
 
 
-@attrs.define(eq=False)
-class ItemRecord:
+class ItemRecord(msgspec.Struct, eq=False):
     """The state of one item, from its call until its result is read."""
 
     item: Any

@@ -20,6 +20,7 @@ import enum
 import math
 
 import attrs
+import msgspec
 
 from rpcnet._util.checks import between
 from rpcnet.errors import (
@@ -93,8 +94,7 @@ def verdict_on(error: StatusError | None) -> Verdict:
     return Verdict.SUCCEEDED  # A result, or an error from a handler, shows that the node works.
 
 
-@attrs.define(eq=False)
-class _Record:
+class _Record(msgspec.Struct, eq=False):
     """The recent outcomes of a node that has failed."""
 
     window_begun: float

@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 from statistics import median
 
-import attrs
+import msgspec
 
 from rpcnet._util.bounded_dict import BoundedDict
 
@@ -31,15 +31,14 @@ _LIFETIME = 10.0
 _MAX_REMEMBERED = 4096
 
 
-@attrs.define(eq=False)
-class _Usual:
+class _Usual(msgspec.Struct, eq=False):
     """The usual duration of one method."""
 
     seconds: float = math.inf
     """Infinite until the first samples are complete."""
     at: float = 0.0
     """When ``seconds`` was last updated."""
-    samples: list[float] = attrs.Factory(list)
+    samples: list[float] = msgspec.field(default_factory=list)
 
     def add(self, seconds: float, now: float) -> None:
         self.samples.append(seconds)

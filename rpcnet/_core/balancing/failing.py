@@ -24,7 +24,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-import attrs
+import msgspec
 
 from rpcnet._util.bounded_dict import BoundedDict
 
@@ -58,13 +58,12 @@ def failing_in(tags: Mapping[str, str]) -> dict[str, str]:
     return {method: number for method, _, number in entries}
 
 
-@attrs.define(eq=False)
-class _Failures:
+class _Failures(msgspec.Struct, eq=False):
     """The recent failures of one method."""
 
     share: float = 0.0
     """A moving average of the share of calls that have failed, before the current run."""
-    run: Counter[object] = attrs.Factory(Counter)
+    run: Counter[object] = msgspec.field(default_factory=Counter)
     """The failures since the last success, by caller."""
     latest: float = 0.0
     """The time of the latest failure."""

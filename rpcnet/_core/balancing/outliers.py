@@ -41,7 +41,7 @@ from __future__ import annotations
 import math
 from collections import deque
 
-import attrs
+import msgspec
 
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.events import NodeInfo
@@ -81,8 +81,7 @@ _Outcome = tuple[NodeInfo, float, float | None]
 """An attempt: its node, when it ended, and how many seconds it took, which is None if it failed."""
 
 
-@attrs.define(eq=False)
-class _Suspect:
+class _Suspect(msgspec.Struct, eq=False):
     """A node that has failed recently."""
 
     evidence: float = 0.0

@@ -32,7 +32,7 @@ from __future__ import annotations
 import enum
 from math import inf
 
-import attrs
+import msgspec
 
 FEW_FAILURES = 4
 """Up to this many failures in a row may be chance. More would spend attempts on broken places, and fewer would leave
@@ -88,8 +88,7 @@ TRANSITIONS = {
 """Any other finding leaves the state as it is."""
 
 
-@attrs.define(eq=False)
-class FailureRun:
+class FailureRun(msgspec.Struct, eq=False):
     """The failures of a place since its latest success, which are called a *run*."""
 
     since: float
@@ -137,8 +136,7 @@ class FailureRun:
         self.resumes_at = -inf
 
 
-@attrs.define(eq=False)
-class PlaceRecord:
+class PlaceRecord(msgspec.Struct, eq=False):
     """What is known about one place.
 
     The float attributes are points in time, and ``-inf`` means never. Call :meth:`check_health` after changing
@@ -155,7 +153,7 @@ class PlaceRecord:
     places are compared. It is known sooner, and a broken place can fail hundreds of jobs in that short time."""
     ended_at: float = -inf
     """When the latest job has ended here."""
-    run: FailureRun = attrs.Factory(lambda: FailureRun(-inf))
+    run: FailureRun = msgspec.field(default_factory=lambda: FailureRun(-inf))
     """The current run of failures, or the last one if the place is healthy."""
     proven_at: float = -inf
     """When a job that had failed here has last succeeded elsewhere."""

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-import attrs
+import msgspec
 
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.errors import RpcNetError
@@ -35,8 +35,7 @@ _MAX_SETS = 32
 _MAX_DOUBLINGS = 32
 
 
-@attrs.define(eq=False)
-class _Failure:
+class _Failure(msgspec.Struct, eq=False):
     """The latest failure to reach an address."""
 
     count: int

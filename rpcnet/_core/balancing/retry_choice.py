@@ -34,7 +34,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from math import inf
 
-import attrs
+import msgspec
 
 from .place_record import FEW_FAILURES, PlaceRecord
 
@@ -48,8 +48,7 @@ _NEGLIGIBLE_SHARE = 1 / 6
 """If the failing places that have rested hold at most this share of all slots, no job risks an attempt on them."""
 
 
-@attrs.frozen(kw_only=True)
-class RetryChoice:
+class RetryChoice(msgspec.Struct, frozen=True, kw_only=True):
     """The choice of places for one failed job, at one moment."""
 
     tried: Collection[PlaceRecord]

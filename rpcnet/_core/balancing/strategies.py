@@ -17,6 +17,7 @@ from bisect import bisect_right
 from itertools import accumulate
 
 import attrs
+import msgspec
 
 from rpcnet._util.checks import is_number
 from rpcnet.errors import ConfigError
@@ -96,8 +97,7 @@ class PowerOfTwoChoices:
         return first if calls <= active.get(second.id, 0) + others.get(second.id, 0) else second
 
 
-@attrs.frozen(eq=False)
-class _Weights:
+class _Weights(msgspec.Struct, frozen=True, eq=False):
     of: tuple[float, ...]
     """The weight of each candidate."""
     sums: tuple[float, ...]

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-import attrs
+import msgspec
 
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.errors import Status
@@ -37,8 +37,7 @@ Contracted = tuple[tuple[str, str], str]
 """The contract of a method: the names of service and method, and an identifier of the contract, such as its hash."""
 
 
-@attrs.frozen
-class Limit:
+class Limit(msgspec.Struct, frozen=True):
     """Which calls under one contract a worker accepts."""
 
     most_arguments: int
@@ -51,14 +50,13 @@ class Limit:
     """The status with which the worker rejects such calls: ``INVALID_ARGUMENT`` if it accepts the method at all."""
 
 
-@attrs.define(eq=False)
-class _KnownLimits:
+class _KnownLimits(msgspec.Struct, eq=False):
     """The known limits of workers under one contract."""
 
-    limits: dict[str, tuple[int, Limit]] = attrs.field(factory=dict)
+    limits: dict[str, tuple[int, Limit]] = msgspec.field(default_factory=dict)
     """By node id: the boot id, and the limit of that process."""
-    selections: BoundedDict[tuple[int, int], tuple[tuple[NodeInfo, ...], tuple[NodeInfo, ...]]] = attrs.field(
-        factory=lambda: BoundedDict(_MAX_SELECTIONS)
+    selections: BoundedDict[tuple[int, int], tuple[tuple[NodeInfo, ...], tuple[NodeInfo, ...]]] = msgspec.field(
+        default_factory=lambda: BoundedDict(_MAX_SELECTIONS)
     )
     """Caches the results of ``compatible_nodes``, as ``(id(nodes), n_arguments): (nodes, compatible nodes)``.
 

@@ -46,6 +46,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 import attrs
+import msgspec
 
 from rpcnet._core.signals import Ask, QueryOutcome, Respond
 from rpcnet._core.timers import earlier
@@ -199,7 +200,7 @@ class ReceivedQueries:
         reply = Reply(received.identity, self._local().id, received.answer)
         sends = [Send(received.identity.sender, received.address, encode_reply(reply))]
         if received.attempts > 0 or left < _SHORT_OF_TIME * self._config.gossip_interval:
-            relayed = encode_reply(attrs.evolve(reply, is_relayed=True))
+            relayed = encode_reply(msgspec.structs.replace(reply, is_relayed=True))
             sends += [Send(node.id, node.address, relayed) for node in self._relays(received.identity.sender)]
         next_at = now + interval * self._rng.uniform(1 - _JITTER, 1 + _JITTER)
         self._open[received.identity] = attrs.evolve(received, attempts=received.attempts + 1, next_at=next_at)
@@ -549,7 +550,7 @@ class QueryMachine:
         if asker != self._local().id:
             # This node is only a relay. It clears the flag, so that the reply is forwarded only once. It knows the
             # asker only by its id, so the address is None.
-            passed_on = encode_reply(attrs.evolve(reply, is_relayed=False))
+            passed_on = encode_reply(msgspec.structs.replace(reply, is_relayed=False))
             return [Send(asker, None, passed_on)] if reply.is_relayed else []
         sends, ended = self._sent.reply(reply, source)
         return [*self._route(sends, now), *ended]

@@ -30,6 +30,7 @@ from __future__ import annotations
 import struct
 
 import attrs
+import msgspec
 
 from rpcnet._core.membership.members import MAX_BOOT_ID, MAX_NAME_CHARS, MAX_TEXT_BYTES, is_address
 from rpcnet._core.membership.message_reader import Reader
@@ -63,15 +64,13 @@ _MAX_NUMBER = 2**63 - 1
 _MAX_REMAINING = 3600.0
 
 
-@attrs.frozen
-class Emit:
+class Emit(msgspec.Struct, frozen=True):
     """Publish an event to the other tasks."""
 
     event: ClusterEvent
 
 
-@attrs.frozen
-class Send:
+class Send(msgspec.Struct, frozen=True):
     """Send one string to one node, in the user section of a datagram."""
 
     node_id: str
@@ -81,8 +80,7 @@ class Send:
     data: bytes
 
 
-@attrs.frozen
-class EndQuery:
+class EndQuery(msgspec.Struct, frozen=True):
     """Pass the replies to a query to the application that waits for them."""
 
     query: Ask
@@ -117,8 +115,7 @@ class Event:
     payload: bytes
 
 
-@attrs.frozen
-class Query:
+class Query(msgspec.Struct, frozen=True):
     """A query from one node to all."""
 
     identity: Identity
@@ -132,8 +129,7 @@ class Query:
     payload: bytes
 
 
-@attrs.frozen
-class Reply:
+class Reply(msgspec.Struct, frozen=True):
     """The receipt of a query, or the answer to it."""
 
     identity: Identity
@@ -145,8 +141,7 @@ class Reply:
     """Whether the receiver should forward it to the node that asked."""
 
 
-@attrs.frozen
-class ReplyAck:
+class ReplyAck(msgspec.Struct, frozen=True):
     """The acknowledgement of a reply, which then need not be repeated."""
 
     identity: Identity
@@ -156,8 +151,7 @@ class ReplyAck:
     """Whether this acknowledges the answer; otherwise the receipt."""
 
 
-@attrs.frozen
-class Missing:
+class Missing(msgspec.Struct, frozen=True):
     """A request for missing events, from a node that has received later ones."""
 
     identity: Identity

@@ -33,6 +33,7 @@ from typing import TypeAlias, cast
 
 import attrs
 import cbor2
+import msgspec
 
 from rpcnet._core.codec.cbor import reader, size_advice
 from rpcnet._core.codec.typed_arrays import Parts, ReceivedParts, drop_start
@@ -294,8 +295,7 @@ class SlotKind(enum.Enum):
     """The setting ``method_limits``. Calls only wait for these slots at their caller if it has a ``LoadLimit``."""
 
 
-@attrs.frozen
-class SlotRule:
+class SlotRule(msgspec.Struct, frozen=True):
     """How many calls of a method a node runs concurrently (its *slots*), when all of its processes are ready."""
 
     kind: SlotKind
@@ -304,8 +304,7 @@ class SlotRule:
     """Seconds for which a call may wait for a slot."""
 
 
-@attrs.frozen
-class MethodEntry:
+class MethodEntry(msgspec.Struct, frozen=True):
     """One method in the table of a HELLO."""
 
     name: str
@@ -343,8 +342,7 @@ class MethodEntry:
         return self.slots is not None and self.slots.kind is SlotKind.CONCURRENCY
 
 
-@attrs.frozen(cache_hash=True)
-class ServiceEntry:
+class ServiceEntry(msgspec.Struct, frozen=True, cache_hash=True):
     """One service in the table of a HELLO."""
 
     name: str
@@ -355,8 +353,7 @@ class ServiceEntry:
     """Its methods."""
 
 
-@attrs.frozen(kw_only=True, cache_hash=True)
-class Hello:
+class Hello(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
     """The first message of each side on the control stream.
 
     The defaults describe this version. A feature that a received HELLO does not mention is decoded as False.

@@ -36,8 +36,8 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any, NoReturn, cast
 
-import attrs
 import cbor2
+import msgspec
 
 from rpcnet._types.models import CYCLE
 from rpcnet._util.tally import Tally
@@ -324,8 +324,7 @@ _WITH_ARRAYS: Mapping[int, Any] = {**_DECODERS, **ARRAY_DECODERS}
 _TRAILER_OPTIONS: Mapping[str, Any] = {"max_depth": 4, "strict_hashable_types": True, "semantic_decoders": _DECODERS}
 
 
-@attrs.frozen
-class Trailer:
+class Trailer(msgspec.Struct, frozen=True):
     """A second CBOR item that may follow the value of a message, such as the time zones of ``zones.py``."""
 
     end: bytes

@@ -21,8 +21,8 @@ import itertools
 import math
 from collections.abc import Iterable, Iterator, Sequence
 
-import attrs
 import cbor2
+import msgspec
 
 from .bulky import paced
 
@@ -86,13 +86,12 @@ def check_elements(hashes: Sequence[int]) -> None:
     table.place(hashes[count:])
 
 
-@attrs.define(eq=False)
-class _Table:
+class _Table(msgspec.Struct, eq=False):
     """A hash table that is probed like those in CPython's ``dictobject.c`` and ``setobject.c``."""
 
     window: int
     """How many neighbouring buckets are tried before the next step. It is 1 for a dict."""
-    buckets: list[int | None] = attrs.Factory(list)
+    buckets: list[int | None] = msgspec.field(default_factory=list)
     steps_left: int = _SPARE_STEPS
 
     def refill(self, size: int, hashes: Iterable[int]) -> None:

@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-import attrs
+import msgspec
 
 from rpcnet._types.fields import UNSET_KEY
 from rpcnet.service import MethodDefinition
@@ -53,8 +53,7 @@ _MAX_DEPTH = 64
 """The native codec's own limit on nesting, because it needs some of the thread's stack for each level."""
 
 
-@attrs.frozen(kw_only=True)
-class Limits:
+class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """The limits and constants of the Python codec, which the native codec needs in order to behave the same."""
 
     max_depth: int
@@ -133,8 +132,7 @@ class _Declining:
 DECLINING: Codec = _Declining()
 
 
-@attrs.frozen
-class Native:
+class Native(msgspec.Struct, frozen=True):
     """The native codecs for one kind of message.
 
     A sender tries ``writer``. If that declines, the Python codec packs the value, and the sender tries ``packed``.
@@ -183,7 +181,7 @@ class NativeCodecs:
         if engine is not None:
             # This block prepares for messages on which the two codecs split the work. Pieces have a lower size limit,
             # because each is a copy in memory, which is wasted if the message turns out to be too large.
-            limits = attrs.evolve(self._limits, max_bytes=min(sizer.max_bytes, PIECES_BYTES))
+            limits = msgspec.structs.replace(self._limits, max_bytes=min(sizer.max_bytes, PIECES_BYTES))
             self._packed = engine(AnyData(), limits)
             """Writes what the Python codec has packed. ``AnyData`` is the plan for plain data of any shape."""
             self._split_planner = SplitPlanner(self._planner)
@@ -215,7 +213,7 @@ class NativeCodecs:
         conversions = list(map(self._whole.of, annotations))
         if self.engine is None:
             return Native(), conversions
-        limits = attrs.evolve(self._limits, reads_zones=has_zones)
+        limits = msgspec.structs.replace(self._limits, reads_zones=has_zones)
         plan = join(list(map(self._planner.of, annotations)))
         codec = self.engine(plan, _for_whole_messages(limits))
 
@@ -228,7 +226,7 @@ class NativeCodecs:
         # The Python codec may have to send some parts. So it gets a `pack` that hands the pieces to the native codec.
         # It keeps its ordinary `unpack`, for messages that the native reader has declined: they have no decoded pieces.
         split = self._split.of_each(annotations)
-        conversions = [attrs.evolve(old, pack=new.pack) for old, new in zip(conversions, split, strict=True)]
+        conversions = [msgspec.structs.replace(old, pack=new.pack) for old, new in zip(conversions, split, strict=True)]
         if decodes_everything:
             return Native(codec, codec, self._packed), conversions
 
@@ -244,7 +242,7 @@ def _for_whole_messages(limits: Limits) -> Limits:
     That takes less time than the snapshot for a thread would, so far more of such values are encoded in the event loop.
     """
     elements = max(limits.bulky_elements, NATIVE_BULKY_ELEMENTS)
-    return attrs.evolve(limits, bulky_elements=elements, bulky_bytes=NATIVE_BULKY_BYTES)
+    return msgspec.structs.replace(limits, bulky_elements=elements, bulky_bytes=NATIVE_BULKY_BYTES)
 
 
 def decode_long(codec: Codec, body: bytes | bytearray | ReceivedParts | Parts, max_values: int) -> Any:

@@ -28,7 +28,7 @@ import uuid
 from collections.abc import Callable
 from typing import Any, Literal
 
-import attrs
+import msgspec
 
 Function = Callable[..., Any]
 
@@ -39,45 +39,41 @@ class Plan:
     __slots__ = ()
 
 
-@attrs.frozen
-class Unsupported(Plan):
+class Unsupported(Plan, msgspec.Struct, frozen=True):
     """Only the Python codec converts these values."""
 
 
-@attrs.define(eq=False)
-class Forward(Plan):
+class Forward(Plan, msgspec.Struct, eq=False):
     """Stands for a plan inside itself, as in a recursive class. ``target`` is set once that plan is complete."""
 
-    target: Plan = attrs.field(factory=Unsupported, repr=False)
+    target: Plan = msgspec.field(default_factory=Unsupported)
+
+    def __repr__(self) -> str:
+        return "Forward()"  # The target contains this plan.
 
 
-@attrs.frozen
-class Plain(Plan):
+class Plain(Plan, msgspec.Struct, frozen=True):
     """None, bool, int, float, str or bytes. An int is accepted as a float."""
 
     wire: type
 
 
-@attrs.frozen
-class AnyData(Plan):
+class AnyData(Plan, msgspec.Struct, frozen=True):
     """Plain data of any shape."""
 
 
-@attrs.frozen
-class AnyScalar(Plan):
+class AnyScalar(Plan, msgspec.Struct, frozen=True):
     """A value of any plain type."""
 
 
-@attrs.frozen
-class Choice(Plan):
+class Choice(Plan, msgspec.Struct, frozen=True):
     """An enum or a literal."""
 
     values: list[tuple[Any, bytes]]
     """Each value with its encoding."""
 
 
-@attrs.frozen
-class Leaf(Plan):
+class Leaf(Plan, msgspec.Struct, frozen=True):
     """A value that functions convert to a scalar and back, such as a date."""
 
     classes: tuple[type, ...]
@@ -89,8 +85,7 @@ class Leaf(Plan):
     """Converts such a scalar to a value."""
 
 
-@attrs.frozen
-class Datetime(Plan):
+class Datetime(Plan, msgspec.Struct, frozen=True):
     """A datetime. The codec itself writes the text and the time zone; see ``zones.py``."""
 
     leaf: Leaf
@@ -102,8 +97,7 @@ class Datetime(Plan):
     utc: dt.tzinfo = dt.UTC
 
 
-@attrs.frozen
-class Uuid(Plan):
+class Uuid(Plan, msgspec.Struct, frozen=True):
     """A UUID."""
 
     blank: type = uuid.UUID
@@ -111,8 +105,7 @@ class Uuid(Plan):
     """The value of ``is_safe`` for each UUID that arrives."""
 
 
-@attrs.frozen
-class Array(Plan):
+class Array(Plan, msgspec.Struct, frozen=True):
     """A short array of numbers; see ``array_plans.py``."""
 
     cls: type
@@ -122,8 +115,7 @@ class Array(Plan):
     """Creates an array from its head and the bytes of its elements."""
 
 
-@attrs.frozen
-class Checked(Plan):
+class Checked(Plan, msgspec.Struct, frozen=True):
     """A value that the receiver passes through a function, such as the check of a constraint."""
 
     inner: Plan
@@ -131,8 +123,7 @@ class Checked(Plan):
     """Returns the value to use. It is None if the check would run code of the application; the codec then declines."""
 
 
-@attrs.frozen
-class List(Plan):
+class List(Plan, msgspec.Struct, frozen=True):
     """Any number of elements. They arrive as a list if a list can be sent, otherwise as a tuple."""
 
     element: Plan
@@ -142,23 +133,20 @@ class List(Plan):
     """Whether the sender may pass a tuple."""
 
 
-@attrs.frozen
-class Set(Plan):
+class Set(Plan, msgspec.Struct, frozen=True):
     """A set or a frozenset."""
 
     element: Plan
     is_frozen: bool
 
 
-@attrs.frozen
-class Tuple(Plan):
+class Tuple(Plan, msgspec.Struct, frozen=True):
     """A tuple of fixed length."""
 
     elements: list[Plan]
 
 
-@attrs.frozen
-class Arguments(Plan):
+class Arguments(Plan, msgspec.Struct, frozen=True):
     """The arguments of a call, which are sent from a tuple and arrive as a list."""
 
     parameters: list[Plan]
@@ -166,16 +154,14 @@ class Arguments(Plan):
     """How many arguments there must be at least."""
 
 
-@attrs.frozen
-class Dict(Plan):
+class Dict(Plan, msgspec.Struct, frozen=True):
     """A dict."""
 
     key: Plan
     value: Plan
 
 
-@attrs.frozen
-class Member:
+class Member(msgspec.Struct, frozen=True):
     """A member of a union."""
 
     plan: Plan
@@ -187,15 +173,13 @@ class Member:
     """The name that is sent with its values; None if the CBOR type identifies the member."""
 
 
-@attrs.frozen
-class Union(Plan):
+class Union(Plan, msgspec.Struct, frozen=True):
     """A union."""
 
     members: list[Member]
 
 
-@attrs.frozen
-class Field:
+class Field(msgspec.Struct, frozen=True):
     """A field of a class."""
 
     name: str
@@ -210,8 +194,7 @@ class Field:
     """What the receiver does if the field was not sent. With "leave out", the class itself provides the value."""
 
 
-@attrs.frozen
-class Attributes:
+class Attributes(msgspec.Struct, frozen=True):
     """The ``storage`` of a class whose fields are attributes of its objects, such as a dataclass.
 
     The receiver has up to three ways to create an object: ``blank``, ``constructor`` and ``build``. The first two are
@@ -230,13 +213,11 @@ class Attributes:
     """Raises an error at the sender if an object would not arrive as it is."""
 
 
-@attrs.frozen
-class Items:
+class Items(msgspec.Struct, frozen=True):
     """The ``storage`` of a typed dict, whose fields are its items."""
 
 
-@attrs.frozen
-class Direct:
+class Direct(msgspec.Struct, frozen=True):
     """Creates a pydantic model without validation."""
 
     blank: type
@@ -246,8 +227,7 @@ class Direct:
     """The names of all fields."""
 
 
-@attrs.frozen
-class Model:
+class Model(msgspec.Struct, frozen=True):
     """The ``storage`` of a pydantic model, which knows which of its fields were set."""
 
     validate: Function
@@ -258,8 +238,7 @@ class Model:
     """Replaces ``validate`` on both sides if that only checks the types, which the codec has done already."""
 
 
-@attrs.frozen
-class Class(Plan):
+class Class(Plan, msgspec.Struct, frozen=True):
     """An object that is sent as a map of its fields."""
 
     classes: tuple[type, ...]
@@ -291,7 +270,7 @@ class Search:
                 if self._is_wanted(part):
                     return True
                 seen[id(part)] = part
-                waiting += attrs.astuple(part, recurse=False)  # type: ignore[arg-type]
+                waiting += msgspec.structs.astuple(part)  # type: ignore[arg-type]
         # The search has found nothing, so no part in `seen` contains a wanted part. A search that returns early cannot
         # cache anything, because it has not finished looking into the parts that it has seen.
         self._without |= seen
@@ -316,8 +295,7 @@ def stops_decoding(part: object) -> bool:
     return isinstance(part, Unsupported) or (isinstance(part, Attributes) and part.build is None)
 
 
-@attrs.frozen
-class Layout:
+class Layout(msgspec.Struct, frozen=True):
     """Where the objects of a class keep their data, for :class:`Copying`. Using these attributes runs no code."""
 
     cls: type
@@ -333,8 +311,7 @@ class Layout:
     """Takes an object, and returns a new object of its class. It is not called if ``object.__new__`` can do that."""
 
 
-@attrs.frozen
-class Copying:
+class Copying(msgspec.Struct, frozen=True):
     """The plan for the *native copier*, which copies and compares values; see ``engine/src/codec/copies.rs``.
 
     Unlike in the other plans, these functions may run any code.

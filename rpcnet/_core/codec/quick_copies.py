@@ -13,7 +13,7 @@ import functools
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
-import attrs
+import msgspec
 
 from .copies import Copier
 from .native import Engine
@@ -58,7 +58,9 @@ class QuickCopier:
         plan = copying_plan(self._annotations)
         # An object with a finalizer must not be copied, because the finalizer would run twice.
         layouts = [layout for layout in plan.layouts if not hasattr(layout.cls, "__del__")]
-        return self._engine.copier(attrs.evolve(plan, layouts=layouts, copied=_copy_set, checkpoint=_decline))
+        return self._engine.copier(
+            msgspec.structs.replace(plan, layouts=layouts, copied=_copy_set, checkpoint=_decline)
+        )
 
     def copy(self, value: Any) -> Any:
         """Return the same copy as ``private_copies.py`` would, or ``NotImplemented``."""

@@ -39,7 +39,7 @@ import uuid
 from collections.abc import Callable
 from typing import Any, cast
 
-import attrs
+import msgspec
 
 from rpcnet._types.arrays import (
     EncodedArray,
@@ -163,8 +163,7 @@ def without_state(kind: type, value: Any) -> Any:
     return value
 
 
-@attrs.frozen
-class Conversion:
+class Conversion(msgspec.Struct, frozen=True):
     """Converts the values of one annotation."""
 
     exact: frozenset[type]
@@ -236,7 +235,7 @@ def _bytes() -> Conversion:
     def unpack(value: Any, _: Any) -> Any:
         return bytes(value) if type(value) is memoryview else conversion.unpack(value, None)
 
-    return attrs.evolve(conversion, pack=pack, unpack=unpack)
+    return msgspec.structs.replace(conversion, pack=pack, unpack=unpack)
 
 
 def _read_buffer(value: bytearray | memoryview) -> bytes | LongBuffer:

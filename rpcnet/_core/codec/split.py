@@ -39,7 +39,7 @@ import functools
 from collections.abc import Callable
 from typing import Any, cast
 
-import attrs
+import msgspec
 
 from rpcnet._core.codec import plans
 from rpcnet._types.annotations import describe, fields_of
@@ -117,7 +117,7 @@ class SplitConversions(Conversions):
 
         Unpacking stays as it is, because the elements of a set may arrive as pieces.
         """
-        return attrs.evolve(super().hashable(annotation), pack=self._whole.hashable(annotation).pack)
+        return msgspec.structs.replace(super().hashable(annotation), pack=self._whole.hashable(annotation).pack)
 
     def _make(self, described: Annotation) -> Conversion:
         """Create the usual conversion. If the values can be pieces, let its functions write and accept wrappers."""
@@ -131,13 +131,13 @@ class SplitConversions(Conversions):
         if has_form_of_piece and not self._planner.may_not_encode(plan):
             # The native codec may still decline an unusual value. `_whole` then packs that value entirely in Python,
             # without trying the smaller pieces inside it.
-            conversion = attrs.evolve(
+            conversion = msgspec.structs.replace(
                 conversion, pack=self._or_encoded(self._whole.without_constraints(described).pack, plan)
             )
 
         # Receiving. `SplitPlanner` creates a `Decoded` under this same condition, so each is unwrapped here.
         return (
-            attrs.evolve(conversion, unpack=_or_decoded(conversion.unpack))
+            msgspec.structs.replace(conversion, unpack=_or_decoded(conversion.unpack))
             if _is_decoded(plan, self._planner)
             else conversion
         )
@@ -222,7 +222,9 @@ class SplitPlanner:
         match described.form:
             case Form.ARRAY:
                 # The usual plan for the array, except that it returns packed data instead of the finished array.
-                return attrs.evolve(cast(plans.Array, self._planner.without_constraints(described)), read=read_packed)
+                return msgspec.structs.replace(
+                    cast(plans.Array, self._planner.without_constraints(described)), read=read_packed
+                )
             case Form.LIST | Form.RUN:  # RUN is tuple[T, ...].
                 return _list(self.of(arguments[0]))
             case Form.SET:  # As the element of a set, `Any` only allows scalars.

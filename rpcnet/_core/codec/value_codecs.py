@@ -39,7 +39,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
-import attrs
+import msgspec
 
 from rpcnet._types.models import CYCLE
 from rpcnet._types.union_work import with_shared_limit
@@ -65,8 +65,7 @@ _ENCODING_ERRORS = (Mismatch, *CBOR_ERRORS)
 """What packing and writing raise for a value that cannot be sent."""
 
 
-@attrs.frozen(kw_only=True)
-class Method:
+class Method(msgspec.Struct, frozen=True, kw_only=True):
     """What the codecs of one method share."""
 
     definition: MethodDefinition
@@ -279,7 +278,7 @@ class ErrorCodec(ValueCodec):
         conversion: Conversion,
         for_bulky: Callable[[], ValueCodec],
     ) -> None:
-        as_declared = attrs.evolve(conversion, pack=lambda error: conversion.pack(_as_base(declared, error)))
+        as_declared = msgspec.structs.replace(conversion, pack=lambda error: conversion.pack(_as_base(declared, error)))
         super().__init__(method, Native(), as_declared, for_bulky)  # An empty `Native` declines everything.
         self._blame = f"{self._name}: raised an error that cannot be sent: {declared.__name__}"
 

@@ -15,7 +15,7 @@ The rules of this file:
 
 from __future__ import annotations
 
-import attrs
+import msgspec
 
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.events import ClusterEvent, LinkDegraded, NodeInfo
@@ -26,8 +26,7 @@ _WINDOW_PERIODS = 60.0  # The failed calls must fall within this time. One unans
 _MAX_WATCHED = 1024
 
 
-@attrs.define(eq=False)
-class _Problem:
+class _Problem(msgspec.Struct, eq=False):
     """A sign of a degraded link to one member: since when it shows, and how many calls have failed."""
 
     since: float

@@ -38,7 +38,7 @@ from __future__ import annotations
 import math
 from collections.abc import Container, Iterable
 
-import attrs
+import msgspec
 
 from rpcnet._util.bounded_dict import BoundedDict
 
@@ -97,8 +97,7 @@ class LossModel:
         return self.round_trip**pings
 
 
-@attrs.frozen
-class Trial:
+class Trial(msgspec.Struct, frozen=True):
     """One attempt to get an answer."""
 
     at: float

@@ -35,7 +35,7 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-import attrs
+import msgspec
 
 from rpcnet._core.membership.messages import FIRST_RELAY_SEQ
 from rpcnet._core.signals import Coordinates, ProbeAnswered, ProbeDue, ProbeNacked
@@ -71,8 +71,7 @@ def schedule(q90: float, period: float) -> tuple[tuple[float, ...], float]:
     return offsets, min(max(overdue, _EARLIEST_END * period), period)
 
 
-@attrs.define(eq=False)
-class Cycle:
+class Cycle(msgspec.Struct, eq=False):
     """One attempt to get an answer from a node, with all its pings.
 
     The times of the pings and of the end are relative to ``started_at``, so moving the start moves all remaining steps.
@@ -103,9 +102,9 @@ class Cycle:
     """How many inconclusive cycles directly precede this one."""
     slowdown: int = 1
     """The factor by which the cycle's times were stretched because this node lags."""
-    seqs: list[int] = attrs.field(factory=list)
+    seqs: list[int] = msgspec.field(default_factory=list)
     """The sequence numbers of the pings sent. Their count is the index in ``offsets`` of the next ping."""
-    trials: list[Trial] = attrs.field(factory=list)
+    trials: list[Trial] = msgspec.field(default_factory=list)
     """The attempts to get an answer: each ping, and each request to a helper.
 
     A ``Trial`` has its time, the probability that it is lost, and its ``hops``: 1 for a ping, 2 for a request to a
@@ -185,7 +184,7 @@ class Cycle:
         index = None if self.helpers is None else self.helpers.get((seq, helper))
         if index is None or self.trials[index].hops == 0:
             return False
-        self.trials[index] = attrs.evolve(self.trials[index], loss=unanswered, hops=0)
+        self.trials[index] = msgspec.structs.replace(self.trials[index], loss=unanswered, hops=0)
         self.nacks += 1
         return True
 
@@ -374,7 +373,7 @@ class Prober:
             pause = min(lag, max(now - cycle.started_at, 0.0))
             cycle.started_at += pause
             cycle.paused += pause
-            cycle.trials = [attrs.evolve(trial, at=min(trial.at + pause, now)) for trial in cycle.trials]
+            cycle.trials = [msgspec.structs.replace(trial, at=min(trial.at + pause, now)) for trial in cycle.trials]
             self.timers.set(node_id, max(cycle.next_at, resume_at))
 
     def forget_old_pings(self, now: float) -> None:

@@ -44,7 +44,7 @@ import hashlib
 import math
 from collections.abc import Callable, Iterator
 
-import attrs
+import msgspec
 
 from rpcnet._core.timers import Timers
 
@@ -62,8 +62,7 @@ _STALLS_TO_ANSWER = 4  # Between nodes that keep stalling, a round trip may take
 _STALLS_TO_REFUTE = 20  # Gossip takes many iterations of late event loops, so a refutation may take this many.
 
 
-@attrs.define(eq=False)
-class OpenSuspicion:
+class OpenSuspicion(msgspec.Struct, eq=False):
     """What this node knows about one suspect.
 
     A suspicion goes through these steps, unless a refutation ends it. ``detector.py`` acts at each look:
@@ -114,7 +113,7 @@ class OpenSuspicion:
     """Whether the suspect has given a sign of life, however late. The limit ``latest_at`` then no longer applies."""
     evidence: float = 0.0
     """The sum of the accusers' phi."""
-    accusers: dict[str, float] = attrs.field(factory=dict)
+    accusers: dict[str, float] = msgspec.field(default_factory=dict)
     """The phi of each accuser, by its id."""
     refusers: dict[str, None] | None = None
     """The accusers that have met a refusal; None if there is none."""

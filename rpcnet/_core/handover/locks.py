@@ -29,7 +29,7 @@ import enum
 from collections import defaultdict
 from collections.abc import Iterable
 
-import attrs
+import msgspec
 
 from rpcnet._core.balancing.affinity import rank_of
 
@@ -48,8 +48,7 @@ class LockState(enum.Enum):
     """The holder has the key, and was told to release it."""
 
 
-@attrs.define(eq=False)
-class _Lock:
+class _Lock(msgspec.Struct, eq=False):
     key: Key
     holder: Holder
     claim: int
@@ -61,7 +60,7 @@ class _Lock:
     stamp: int = 0
     granted: tuple[Peer, ...] = ()
     """The peers that have granted the request with that stamp."""
-    requests: dict[Peer, int] = attrs.field(factory=dict)
+    requests: dict[Peer, int] = msgspec.field(default_factory=dict)
     """The peers that wait for the key, each with its stamp."""
 
 

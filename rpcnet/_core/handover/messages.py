@@ -11,6 +11,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import NamedTuple, TypeAlias
 
+import attrs
 import msgspec
 
 from rpcnet._core.balancing.affinity import bucket_of
@@ -37,7 +38,8 @@ class Member(NamedTuple):
 # --- messages
 
 
-class Request(msgspec.Struct, frozen=True):
+@attrs.frozen
+class Request:
     """Asks for the permission to open a key."""
 
     key: bytes
@@ -47,7 +49,8 @@ class Request(msgspec.Struct, frozen=True):
     """A digest of the members that the sender knows."""
 
 
-class Grant(msgspec.Struct, frozen=True):
+@attrs.frozen
+class Grant:
     """Answers a :class:`Request`: the sender does not have the key, and will ask before it opens the key."""
 
     key: bytes
@@ -57,7 +60,8 @@ class Grant(msgspec.Struct, frozen=True):
     """The sender's clock, if the sender has none of the keys for which the receiver ranks higher."""
 
 
-class Absence(msgspec.Struct, frozen=True):
+@attrs.frozen
+class Absence:
     """What has happened while a member counted as failed."""
 
     member: Member
@@ -67,7 +71,8 @@ class Absence(msgspec.Struct, frozen=True):
     """The other members that may have opened keys without its permission. Only they know which keys."""
 
 
-class Greeting(msgspec.Struct, frozen=True):
+@attrs.frozen
+class Greeting:
     """The first message to a peer that is new, or that is back after it was declared failed."""
 
     number: int
@@ -76,13 +81,15 @@ class Greeting(msgspec.Struct, frozen=True):
     holds_keys: bool
 
 
-class Receipt(msgspec.Struct, frozen=True):
+@attrs.frozen
+class Receipt:
     """Answers a :class:`Greeting` or a :class:`Farewell`."""
 
     number: int
 
 
-class Inquiry(msgspec.Struct, frozen=True):
+@attrs.frozen
+class Inquiry:
     """Asks whether the receiver still waits for the sender's permission before it opens a key."""
 
     number: int
@@ -91,7 +98,8 @@ class Inquiry(msgspec.Struct, frozen=True):
     """Whether the receiver has joined unnoticed, so that it has opened all its keys without that permission."""
 
 
-class Confirmation(msgspec.Struct, frozen=True):
+@attrs.frozen
+class Confirmation:
     """Answers an :class:`Inquiry` with yes. No answer means no."""
 
     number: int
@@ -101,7 +109,8 @@ class Confirmation(msgspec.Struct, frozen=True):
     """Whether the sender would know if members that are gone had opened keys without the receiver."""
 
 
-class Farewell(msgspec.Struct, frozen=True):
+@attrs.frozen
+class Farewell:
     """Says that the sender has no keys and will open none. It passes on what failed members have yet to learn."""
 
     number: int

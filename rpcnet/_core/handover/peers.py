@@ -15,7 +15,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from itertools import takewhile
 
-import attrs
+import msgspec
 
 from .messages import Absence, Greeting, Key, Member
 
@@ -61,15 +61,14 @@ class OpenedKeys:
         return tuple(takewhile(lambda key: self._stamps[key] > stamp, reversed(self._stamps)))
 
 
-@attrs.define(eq=False)
-class AbsenceRecord:
+class AbsenceRecord(msgspec.Struct, eq=False):
     """Collects what a failed peer must learn if it comes back."""
 
     since: int
     """The node's logical clock when it stopped asking the peer."""
-    inherited: dict[Key, None] | None = attrs.field(factory=dict)
+    inherited: dict[Key, None] | None = msgspec.field(default_factory=dict)
     """The keys that members have opened which have left since; None if any key may have been opened."""
-    openers: dict[Member, None] = attrs.field(factory=dict)
+    openers: dict[Member, None] = msgspec.field(default_factory=dict)
     """The members that have asked this node for a key while they did not count the peer either."""
 
     def add_openers(self, members: Iterable[Member]) -> None:
@@ -99,8 +98,7 @@ def _union(first: dict[Key, None] | None, second: tuple[Key, ...] | None, limit:
     return keys if len(keys) <= limit else None
 
 
-@attrs.define(eq=False)
-class Peer:
+class Peer(msgspec.Struct, eq=False):
     """Another node with the same exclusive method."""
 
     member: Member

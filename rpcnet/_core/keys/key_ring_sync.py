@@ -37,7 +37,7 @@ import struct
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-import attrs
+import msgspec
 
 from rpcnet._core.builtin_contracts import KeyListing
 from rpcnet._core.membership.message_reader import Reader
@@ -58,8 +58,7 @@ _MAX_FORMER = 8
 """How many removed keys are still accepted in proofs, besides those that the node started with."""
 
 
-@attrs.frozen(order=True)
-class RingVersion:
+class RingVersion(msgspec.Struct, frozen=True, order=True):
     """Orders key rings: the greater version replaces the other."""
 
     changes: int
@@ -105,8 +104,7 @@ class RingHolder(Protocol):
         """Replace the ring as a whole; return whether it differs."""
 
 
-@attrs.frozen
-class _Note:
+class _Note(msgspec.Struct, frozen=True):
     """A decoded note. ``ring`` is None if the note has no keys."""
 
     version: RingVersion

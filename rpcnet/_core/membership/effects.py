@@ -6,23 +6,21 @@ order.
 
 from __future__ import annotations
 
-import attrs
+import msgspec
 
 from rpcnet.events import ClusterEvent
 
 from .metadata import Fetch
 
 
-@attrs.frozen
-class SendDatagram:
+class SendDatagram(msgspec.Struct, frozen=True):
     """Encrypt ``payload`` and send it to ``address``."""
 
     address: str
     payload: bytes
 
 
-@attrs.frozen
-class AskOverStream:
+class AskOverStream(msgspec.Struct, frozen=True):
     """Ask a node for a sign of life over QUIC; an answer is reported as ``PeerHeard``."""
 
     node_id: str
@@ -30,23 +28,20 @@ class AskOverStream:
     address: str
 
 
-@attrs.frozen
-class OpenSync:
+class OpenSync(msgspec.Struct, frozen=True):
     """Exchange member records with the node at ``address`` over a stream."""
 
     address: str
 
 
-@attrs.frozen
-class FetchMetadata:
+class FetchMetadata(msgspec.Struct, frozen=True):
     """Request tags and services that are too large for gossip from the node at ``address``, over a stream."""
 
     address: str
     fetch: Fetch
 
 
-@attrs.frozen
-class Deliver:
+class Deliver(msgspec.Struct, frozen=True):
     """Pass strings of user data to ``user_events.py``."""
 
     strings: tuple[bytes, ...]
@@ -54,8 +49,7 @@ class Deliver:
     """The address of the sender."""
 
 
-@attrs.frozen
-class Emit:
+class Emit(msgspec.Struct, frozen=True):
     """Publish an event to the other tasks."""
 
     event: ClusterEvent

@@ -53,7 +53,7 @@ from enum import Enum
 from functools import lru_cache
 from typing import Protocol
 
-import attrs
+import msgspec
 
 from .antientropy import ALL_BUCKETS, HASHES_BYTES, BucketHashes, is_in
 from .members import MemberRecord, is_news
@@ -89,8 +89,7 @@ _PAGE_HEAD_BYTES = 2 + _MASK.size + 1 + _COUNT.size
 """The most bytes that precede the records of a page: version and kind, the mask, the flag ``more``, and the count."""
 
 
-@attrs.frozen
-class ReceivedRecord:
+class ReceivedRecord(msgspec.Struct, frozen=True):
     """A record received in an exchange."""
 
     record: MemberRecord

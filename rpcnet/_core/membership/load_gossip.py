@@ -28,7 +28,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Sequence
 
-import attrs
+import msgspec
 
 from rpcnet._core.common_signals import LoadReported
 from rpcnet.events import NodeState
@@ -134,8 +134,7 @@ class LoadMeter:
         return self.load != reported
 
 
-@attrs.frozen
-class _Heard:
+class _Heard(msgspec.Struct, frozen=True):
     """The latest report that was received about another node."""
 
     boot_id: int

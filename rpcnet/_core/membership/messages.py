@@ -19,6 +19,7 @@ The rules of this file:
 from __future__ import annotations
 
 import attrs
+import msgspec
 
 from rpcnet._core.signals import Coordinates
 from rpcnet.errors import ProtocolError
@@ -37,8 +38,7 @@ class MessageError(ProtocolError):
     """A membership message is malformed; the text says how. It was dropped and nothing changed."""
 
 
-@attrs.frozen
-class Status:
+class Status(msgspec.Struct, frozen=True):
     """The fields that tell which of two records of a node is newer.
 
     ``boot_id`` grows whenever the node starts, ``incarnation`` whenever it refutes a suspicion that it has failed, and
@@ -55,8 +55,7 @@ class Status:
         return cls(record.boot_id, record.incarnation, record.state, record.meta_version)
 
 
-@attrs.frozen
-class Accusation:
+class Accusation(msgspec.Struct, frozen=True):
     """One observer's evidence against a suspect."""
 
     accuser: str
@@ -80,8 +79,7 @@ class Update:
     """The bytes in which the update arrived, without its age; empty for an update that this node has created."""
 
 
-@attrs.frozen
-class Refresh:
+class Refresh(msgspec.Struct, frozen=True):
     """A report that a node is still alive, and its condition."""
 
     key: str
@@ -102,8 +100,7 @@ class Refresh:
     """Whether it is halted only because other nodes are halted."""
 
 
-@attrs.frozen
-class Ping:
+class Ping(msgspec.Struct, frozen=True):
     """A probe. ``known`` is the target's status as listed by the sender, so that the answer can refute it."""
 
     seq: int
@@ -112,8 +109,7 @@ class Ping:
     known: Status
 
 
-@attrs.frozen
-class Ack:
+class Ack(msgspec.Struct, frozen=True):
     """The answer to a ping, from the node itself or relayed by a helper."""
 
     seq: int
@@ -135,8 +131,7 @@ class Ack:
     """The answering node's network coordinates, from which other nodes estimate round-trip times."""
 
 
-@attrs.frozen
-class PingReq:
+class PingReq(msgspec.Struct, frozen=True):
     """A request to ping ``target`` for the sender; an answer is useful within ``remaining`` seconds."""
 
     seq: int
@@ -149,8 +144,7 @@ class PingReq:
     """The target's address."""
 
 
-@attrs.frozen
-class Nack:
+class Nack(msgspec.Struct, frozen=True):
     """A helper's answer that it has pinged ``target`` and got no answer either (Lifeguard, 3.1)."""
 
     seq: int
@@ -161,8 +155,7 @@ class Nack:
     """Whether the target's host told the helper that the port is closed."""
 
 
-@attrs.frozen
-class Claim:
+class Claim(msgspec.Struct, frozen=True):
     """A claim that the receiver's name and id are also the sender's; the node that started later gives them up."""
 
     sender: str
@@ -175,8 +168,7 @@ class Claim:
     """The sender's address. If both nodes started at the same time, the lower address keeps the name."""
 
 
-@attrs.frozen
-class ShortPing:
+class ShortPing(msgspec.Struct, frozen=True):
     """The first ping of a probe to a node that is listed as alive; asks whether everything is as listed."""
 
     seq: int
@@ -186,8 +178,7 @@ class ShortPing:
     """The lowest 32 bits of the hash of the target's record, as listed by the sender."""
 
 
-@attrs.frozen
-class ShortAck:
+class ShortAck(msgspec.Struct, frozen=True):
     """The answer to a :class:`ShortPing` if the node is as the asker lists it, and lists the asker as alive.
 
     In every other case, the node answers with an :class:`Ack`.
@@ -206,8 +197,7 @@ class ShortAck:
 Head = Ping | Ack | PingReq | Nack | Claim | ShortPing | ShortAck
 
 
-@attrs.frozen
-class Datagram:
+class Datagram(msgspec.Struct, frozen=True):
     """The content of one datagram: at most one head, and whatever is piggybacked on it."""
 
     head: Head | None

@@ -27,6 +27,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 import attrs
+import msgspec
 
 from rpcnet._util.bounded_dict import BoundedDict
 
@@ -116,16 +117,14 @@ class Body:
         return cls(data, MappingProxyType(tags), services)
 
 
-@attrs.frozen
-class Fetch:
+class Fetch(msgspec.Struct, frozen=True):
     """A request for bodies to ``node_id``; its answer is passed to :meth:`MetadataStore.answered`."""
 
     node_id: str
     digests: tuple[bytes, ...]
 
 
-@attrs.define(eq=False)
-class _Wanted:
+class _Wanted(msgspec.Struct, eq=False):
     """A body that a record needs and that is not here.
 
     ``MetadataStore`` moves it through these states::

@@ -27,7 +27,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-import attrs
+import msgspec
 
 from rpcnet._core.addresses import is_literal, parse_address
 from rpcnet._core.signals import AddressRefused, DeathConfirmed, ProbeRefused
@@ -49,8 +49,7 @@ _LONGEST = 60.0  # Seconds for which a helper works on a request at most.
 _STEPS = (0.25, 0.5, 0.8)  # Parts of the remaining time: two repeated pings, then the nack.
 
 
-@attrs.define(eq=False)
-class Relay:
+class Relay(msgspec.Struct, eq=False):
     """One ping on behalf of another node."""
 
     seq: int

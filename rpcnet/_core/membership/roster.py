@@ -33,6 +33,7 @@ from types import MappingProxyType
 from typing import Generic, TypeVar
 
 import attrs
+import msgspec
 
 from rpcnet._core.signals import Accused, DeathConfirmed, VitalsHeard
 from rpcnet.events import (
@@ -60,8 +61,7 @@ _MAX_KEPT_ACCUSERS = 64
 _NOBODY: Mapping[str, Accusation] = MappingProxyType({})
 
 
-@attrs.frozen
-class Origin:
+class Origin(msgspec.Struct, frozen=True):
     """Time and cause of a change, which all its events carry."""
 
     at: float
@@ -98,8 +98,7 @@ class Origins:
         return Origin(at=now, cause=self._cause, age=age, heard_at=heard_at)
 
 
-@attrs.define(eq=False, weakref_slot=False)
-class Member:
+class Member(msgspec.Struct, eq=False):
     """One remembered node; kept small, because there may be many thousands."""
 
     record: MemberRecord

@@ -47,6 +47,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import attrs
+import msgspec
 
 from rpcnet._core.signals import (
     AddressRefused,
@@ -482,7 +483,7 @@ class SwimMachine:
         member = self._present(ack.asked or "")
         if member is None or member.record.address != source or ack.node == ack.asked:
             return []
-        origin = attrs.evolve(origin, reason="another node has its address now")
+        origin = msgspec.structs.replace(origin, reason="another node has its address now")
         dead = Emit(DeathConfirmed(member.record.id, at=origin.at, cause=origin.cause))
         return [dead, *self._intake.receive(attrs.evolve(member.record, state=NodeState.FAILED), origin, ())]
 
@@ -571,7 +572,7 @@ class SwimMachine:
         has_refuted = record.incarnation != verdict.incarnation or record.state is not NodeState.SUSPECT
         if has_refuted and not verdict.is_local:
             return []
-        origin = attrs.evolve(self._origins(now), reason=verdict.reason)
+        origin = msgspec.structs.replace(self._origins(now), reason=verdict.reason)
         return self._intake.receive(attrs.evolve(record, state=NodeState.FAILED), origin, (), is_quiet=verdict.is_local)
 
     def peer_heard(self, heard: PeerHeard, now: float) -> list[Effect]:

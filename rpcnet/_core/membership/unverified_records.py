@@ -14,7 +14,7 @@ The rules of this file:
 
 from __future__ import annotations
 
-import attrs
+import msgspec
 
 from .members import MemberRecord, supersedes
 from .messages import FIRST_CHECK_SEQ
@@ -24,8 +24,7 @@ _PAUSES = (1.0, 5.0, 25.0)  # Seconds to wait for an answer after each ping.
 _MOST_PINGS = 8  # The most pings that one call of ``due`` asks for.
 
 
-@attrs.define(eq=False)
-class Check:
+class Check(msgspec.Struct, eq=False):
     """A record that waits for an answer from the node that it describes."""
 
     record: MemberRecord

@@ -49,6 +49,7 @@ import enum
 import math
 
 import attrs
+import msgspec
 
 
 class Trust(enum.Enum):
@@ -83,8 +84,7 @@ _TRANSITIONS = {
 """The state after each event, by the state before it. A state that is not listed stays."""
 
 
-@attrs.frozen
-class HaltCounts:
+class HaltCounts(msgspec.Struct, frozen=True):
     """The halted members that this node may have to follow: it reaches them, and their voters are not older."""
 
     n_halted: int

@@ -52,7 +52,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import attrs
+import msgspec
 
 from rpcnet._core.membership.roster import Roster
 from rpcnet._core.signals import DeathConfirmed
@@ -74,8 +74,7 @@ _SELDOM = 0.2  # 4 s between questions about lost witnesses
 _LONGEST_KNOCK_PAUSE = 3.0  # 60 s: three times the duration of a proof
 
 
-@attrs.define(eq=False)
-class _Claim:
+class _Claim(msgspec.Struct, eq=False):
     """One request for the lease, either running or granted."""
 
     expires_at: float
@@ -142,9 +141,9 @@ class LeaseProver(Prover):
         if question.digest != self._witnesses.digest():
             # The asker has another set of witnesses. If it is a new process, it has not seen the earlier failures. So
             # name some witnesses that it may not know, because one lost witness makes it depend on the lease too.
-            answer = attrs.evolve(answer, named=self._witnesses.name_some(now))
+            answer = msgspec.structs.replace(answer, named=self._witnesses.name_some(now))
         owner = self._owner()
-        return attrs.evolve(answer, owner=owner, owner_age=max(0.0, now - self._heard_at(owner)))
+        return msgspec.structs.replace(answer, owner=owner, owner_age=max(0.0, now - self._heard_at(owner)))
 
     def _accept(self, answer: ProofAnswer, now: float) -> None:
         """Also learn the witnesses that an answer names, and when its sender last heard the owner."""

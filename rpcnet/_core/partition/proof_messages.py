@@ -24,7 +24,7 @@ from __future__ import annotations
 import math
 import struct
 
-import attrs
+import msgspec
 
 from rpcnet._core.membership.message_reader import Reader
 from rpcnet._core.membership.messages import MessageError
@@ -40,8 +40,7 @@ _ANSWER_HEAD = struct.Struct("!c16sQQdd???16sd")
 _NAMED = struct.Struct("!16sQf?")
 
 
-@attrs.frozen
-class AskProof:
+class AskProof(msgspec.Struct, frozen=True):
     """A question, which any node answers with a :class:`ProofAnswer`."""
 
     sender: str
@@ -54,8 +53,7 @@ class AskProof:
     """Identifies the sender's witnesses."""
 
 
-@attrs.frozen
-class NamedWitness:
+class NamedWitness(msgspec.Struct, frozen=True):
     """A witness that an answer mentions, because the asker may not know it."""
 
     id: str
@@ -66,8 +64,7 @@ class NamedWitness:
     """Whether the process is known to be gone, and so is no longer a witness."""
 
 
-@attrs.frozen
-class ProofAnswer:
+class ProofAnswer(msgspec.Struct, frozen=True):
     """The answer to :class:`AskProof`."""
 
     sender: str

@@ -34,6 +34,7 @@ from collections.abc import Callable, Mapping
 from itertools import islice
 
 import attrs
+import msgspec
 
 from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.roster import Roster
@@ -179,7 +180,7 @@ class Prover:
         asker = self._witnesses.present.get(question.sender)
         if asker is not None:
             asker.silent_since = math.inf  # A question shows that the asker is alive, too.
-        return attrs.evolve(
+        return msgspec.structs.replace(
             answer,
             has_same_strategy=True,
             proof_age=now - self._proven_at,

@@ -41,7 +41,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 
-import attrs
+import msgspec
 
 from rpcnet.events import NodeInfo
 from rpcnet.quorum import QuorumStrategy
@@ -372,10 +372,10 @@ class Renewal:
         standing = Standing(voters.local_id, question.asked_at, age=max(0.0, now - voters.follower.sure_at))
         if vouches:
             # To vouch is to send the hash of this node's voters, which the asker compares in `take`.
-            standing = attrs.evolve(standing, voters=hash_of(voters.generations.newest))
+            standing = msgspec.structs.replace(standing, voters=hash_of(voters.generations.newest))
         # A tally passes on the confirmations that this node has collected, so that the asker needs fewer questions.
         tally = self.confirmations.tally(question, now) if is_writable else None
-        self.outbox.append((asker, attrs.evolve(standing, tally=tally)))
+        self.outbox.append((asker, msgspec.structs.replace(standing, tally=tally)))
 
     def take(self, standing: Standing, now: float) -> bool:
         """Process an answer to this halted node; return whether it has adopted the sender's voters."""

@@ -21,13 +21,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-import attrs
+import msgspec
 
 from rpcnet.quorum import KeepMajority, KeepOldest, LeaseQuorum, QuorumStrategy, StaticQuorum
 
 
-@attrs.frozen
-class Side:
+class Side(msgspec.Struct, frozen=True):
     """What a strategy needs to know about one side."""
 
     voters: Mapping[str, int]

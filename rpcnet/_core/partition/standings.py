@@ -47,7 +47,7 @@ import struct
 from collections.abc import Iterable
 from hashlib import blake2b
 
-import attrs
+import msgspec
 
 from rpcnet._core.membership.message_reader import Reader
 from rpcnet._core.membership.messages import MessageError
@@ -69,8 +69,7 @@ _QUESTION = struct.Struct("!c16sd")
 _STANDING = struct.Struct("!c16sdd8s")
 
 
-@attrs.frozen
-class AskStanding:
+class AskStanding(msgspec.Struct, frozen=True):
     """A question, which is answered with a :class:`Standing`."""
 
     sender: str
@@ -80,8 +79,7 @@ class AskStanding:
     """The digests of the generations for which the sender wants a tally."""
 
 
-@attrs.frozen
-class Tally:
+class Tally(msgspec.Struct, frozen=True):
     """The answers that a node has collected. Ages are rounded down to whole units."""
 
     is_collecting: bool
@@ -94,8 +92,7 @@ class Tally:
     """For each voter of the first generation, in the order of their ids: the age of its answer, or ``NO_ANSWER``."""
 
 
-@attrs.frozen
-class Standing:
+class Standing(msgspec.Struct, frozen=True):
     """The answer to :class:`AskStanding`."""
 
     sender: str

@@ -38,6 +38,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 
 import attrs
+import msgspec
 
 from rpcnet._core.membership.roster import Roster
 from rpcnet.events import NodeInfo, NodeState
@@ -52,8 +53,7 @@ _MAX_NAMED_DEAD = 8
 _NAMED_FOR = 0.5  # seconds for which all askers get the same names, because choosing them visits all members
 
 
-@attrs.define(eq=False)
-class Witness:
+class Witness(msgspec.Struct, eq=False):
     """A witness that is a member. All times are this node's Trio time.
 
     An answer is dated by its question, and not by its arrival.

@@ -45,7 +45,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
-import attrs
+import msgspec
 
 from rpcnet._core.calls.durations import Durations
 
@@ -205,8 +205,7 @@ class _Held(NamedTuple):
         return self.returns_at != math.inf
 
 
-@attrs.define(eq=False)
-class _Waiter(Generic[P]):
+class _Waiter(msgspec.Struct, Generic[P], eq=False):
     """A caller that has a demand for one method, or open offers."""
 
     caller: P
@@ -218,7 +217,7 @@ class _Waiter(Generic[P]):
     """When the latest demand arrived."""
     is_idempotent: bool
     """Whether the method is idempotent, so that the calls for its early offers are not tentative."""
-    offers: deque[_Reservation] = attrs.field(factory=deque)
+    offers: deque[_Reservation] = msgspec.field(default_factory=deque)
     """The open offers, the oldest first."""
 
     def pop_offer(self, *, is_tentative: bool = False) -> _Reservation | None:
@@ -234,17 +233,16 @@ class _Waiter(Generic[P]):
         return self.offers.popleft() if self.offers and not is_tentative else None
 
 
-@attrs.frozen
-class Actions(Generic[C, P]):
+class Actions(msgspec.Struct, Generic[C, P], frozen=True):
     """What the node has to do as the result of a decision."""
 
-    start: list[C] = attrs.field(factory=list)
+    start: list[C] = msgspec.field(default_factory=list)
     """The held calls to start. Each keeps its slot reserved until :meth:`SlotScheduler.on_started`."""
-    ask: list[C] = attrs.field(factory=list)
+    ask: list[C] = msgspec.field(default_factory=list)
     """The tentative calls whose callers must be asked to confirm them. These calls must not start yet."""
-    give_back: list[C] = attrs.field(factory=list)
+    give_back: list[C] = msgspec.field(default_factory=list)
     """The held calls to return to their callers."""
-    offers: list[tuple[P, int, Offer]] = attrs.field(factory=list)
+    offers: list[tuple[P, int, Offer]] = msgspec.field(default_factory=list)
     """The offers to send, each with its caller and its method."""
 
 
@@ -520,7 +518,7 @@ class SlotScheduler(Generic[C, P]):
         for call in stuck:
             # Release the call. It has not started as soon as expected, so the method's mean duration was wrong.
             self.durations[self.release(call).method].restart_mean()
-        return attrs.evolve(self.advance(capacity, now), give_back=stuck)
+        return msgspec.structs.replace(self.advance(capacity, now), give_back=stuck)
 
     def advance(self, capacity: Capacity, now: float, *, has_ended: bool = False) -> Actions[C, P]:
         """Give free slots to held calls, and offer the rest; ``has_ended`` says that a call has just ended."""

@@ -35,7 +35,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-import attrs
+import msgspec
 
 from .scalar_types import SCALARS
 from .schema import ABSENT, FieldSchema, TypeSchema, read_description
@@ -57,8 +57,7 @@ _PLAIN_DATA = (
 """The types whose values the reader does not parse. A value means the same, whichever of these types accepts it."""
 
 
-@attrs.frozen
-class Changes:
+class Changes(msgspec.Struct, frozen=True):
     """How two versions of a method differ. Each sentence names the method, the place and both sides."""
 
     problems: list[str]

@@ -11,13 +11,12 @@ import uuid
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import attrs
+import msgspec
 
 from rpcnet._core.codec.durations import read_duration
 
 
-@attrs.frozen(eq=False)
-class Scalar:
+class Scalar(msgspec.Struct, frozen=True, eq=False):
     """How one scalar type is named, sent and described."""
 
     python_name: str

@@ -27,6 +27,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
 import attrs
+import msgspec
 
 from rpcnet._core.codec.conversion import Conversions
 from rpcnet._core.codec.scalars import Conversion, Mismatch, is_closed_flag
@@ -351,15 +352,14 @@ def _omitted(default: Any) -> Any:
     return {} if isinstance(default, attrs.Factory) else default  # type: ignore[arg-type]
 
 
-@attrs.frozen
-class _Shared:
+class _Shared(msgspec.Struct, frozen=True):
     """What the methods of a service have in common."""
 
-    names: dict[Annotation, str] = attrs.field(factory=dict)
+    names: dict[Annotation, str] = msgspec.field(default_factory=dict)
     """The unique name of each class and enum."""
-    conversions: Conversions = attrs.field(factory=lambda: Conversions(_MAX_DEPTH))
+    conversions: Conversions = msgspec.field(default_factory=lambda: Conversions(_MAX_DEPTH))
     """Packs defaults. A new one for each field would compile again, for minutes if classes refer to each other."""
-    defined: dict[Annotation, tuple[NamedSchema, list[Annotation]]] = attrs.field(factory=dict)
+    defined: dict[Annotation, tuple[NamedSchema, list[Annotation]]] = msgspec.field(default_factory=dict)
     """The classes and enums that have been described, each with the classes and enums that its fields mention."""
 
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-import attrs
+import msgspec
 
 from rpcnet._core.codec.scalars import has_unknown_bits
 from rpcnet._types.arrays import show_shape
@@ -38,8 +38,7 @@ VALUE_KINDS = {type(None): "none", bool: "bool", int: "int", float: "float", str
 """The kind of CBOR item for a single value, by its Python type."""
 
 
-@attrs.frozen(eq=False)
-class Side:
+class Side(msgspec.Struct, frozen=True, eq=False):
     """The client or the server. It answers questions about the types in that side's description of a method."""
 
     who: str

@@ -35,7 +35,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, cast
 
-import attrs
+import msgspec
 import trio
 from outcome import Outcome, Value, capture
 
@@ -53,8 +53,7 @@ MAX_SHORT_JOBS = 40
 """The largest number of jobs for which the event loop blocks in one go. This bounds the time for which it blocks."""
 
 
-@attrs.define
-class _Backoff:
+class _Backoff(msgspec.Struct):
     """Keeps the event loop from blocking for a method that has been slow."""
 
     left: int = 0

@@ -30,7 +30,7 @@ import enum
 import ipaddress
 from collections import OrderedDict
 
-import attrs
+import msgspec
 
 from rpcnet._net.addresses import Address
 from rpcnet._util.bounded_dict import BoundedDict
@@ -64,8 +64,7 @@ class Verdict(enum.Enum):
     """
 
 
-@attrs.define(eq=False)
-class _Allowance:
+class _Allowance(msgspec.Struct, eq=False):
     """A rate limit: a token bucket of *permits*, so named because "token" means a Retry token in this file.
 
     The bucket holds the permits of one second. Its user calls :meth:`has_room`, and takes a permit from ``left``.
@@ -84,8 +83,7 @@ class _Allowance:
         return self.left >= 1.0
 
 
-@attrs.define(eq=False)
-class _Origin:
+class _Origin(msgspec.Struct, eq=False):
     """The connections of one address. For IPv6, "address" means a whole /64; see :func:`block_of`."""
 
     proved: _Allowance
@@ -98,8 +96,7 @@ class _Origin:
     """All connections that started there and have not ended."""
 
 
-@attrs.define(eq=False)
-class Claim:
+class Claim(msgspec.Struct, eq=False):
     """One accepted connection, as it counts towards the limits.
 
     A claim starts in the first of these states, and :meth:`Admission.verify` moves it to one of the other three::

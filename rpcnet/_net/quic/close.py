@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import enum
 
-import attrs
+import msgspec
 
 from .connection import IDLE_MESSAGE, Ended
 
@@ -118,8 +118,7 @@ class CloseKind(enum.Enum):
     """One side violated the QUIC protocol; the code is QUIC's."""
 
 
-@attrs.frozen
-class LinkClosed:
+class LinkClosed(msgspec.Struct, frozen=True):
     """How a link ended."""
 
     code: int

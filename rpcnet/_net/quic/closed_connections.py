@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 
-import attrs
+import msgspec
 
 from rpcnet._net.ports import Address
 
@@ -25,8 +25,7 @@ _MAX_IDS = 4096
 _REPEATED = 8
 
 
-@attrs.define(eq=False)
-class _ClosePackets:
+class _ClosePackets(msgspec.Struct, eq=False):
     """The final datagrams of one connection, until when they are kept, and how often they may still be repeated."""
 
     datagrams: Sequence[tuple[bytes, Address]]

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-import attrs
+import msgspec
 
 from rpcnet._net.addresses import Address
 
@@ -53,8 +53,7 @@ def id_in_long_header(data: bytes) -> bytes:
     return data[ID_OFFSET : ID_OFFSET + length]
 
 
-@attrs.frozen
-class Ended:
+class Ended(msgspec.Struct, frozen=True):
     """How a connection ended, in the engine's terms."""
 
     code: int

@@ -34,6 +34,7 @@ from collections.abc import Callable
 from typing import Generic, Protocol, TypeVar, cast
 
 import attrs
+import msgspec
 
 from rpcnet._net.addresses import Address, format_address
 from rpcnet._net.security.certificates import Credentials, parse_certificate, validity_of
@@ -449,8 +450,7 @@ class Configure(Protocol[C_co]):
         ...
 
 
-@attrs.frozen
-class _Process:
+class _Process(msgspec.Struct, frozen=True):
     """A peer whose certificates were verified.
 
     This object is cached only if the cluster uses a shared secret. Each process then makes its own certificate, so the

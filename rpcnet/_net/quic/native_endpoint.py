@@ -37,7 +37,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, cast
 
-import attrs
+import msgspec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from rpcnet._net.addresses import Address, format_address
@@ -75,8 +75,7 @@ _NO_CONNECTION = (1 << 64) - 1
 """A number that no connection of the engine has, for a link whose connection could not be created."""
 
 
-@attrs.frozen
-class NativeSettings:
+class NativeSettings(msgspec.Struct, frozen=True):
     """The native engine's settings for new connections."""
 
     credentials: Credentials
@@ -93,8 +92,7 @@ def configure_native(
     return NativeSettings(credentials, limits)
 
 
-@attrs.frozen
-class NativeTicket:
+class NativeTicket(msgspec.Struct, frozen=True):
     """A ticket that the native engine has received.
 
     It is stored as the ``session`` of a :class:`Ticket`, and its own ``session`` is the engine's object. The other two

@@ -21,6 +21,7 @@ from collections.abc import Hashable
 from typing import Generic, TypeVar
 
 import attrs
+import msgspec
 
 from .connection import SessionTicket
 
@@ -38,8 +39,7 @@ class Proof:
     """The certificates, as DER, the peer's own first."""
 
 
-@attrs.define(eq=False)
-class Memory:
+class Memory(msgspec.Struct, eq=False):
     """Holds a value that the owner of a connection stores for its next connection to the same peer."""
 
     value: object = None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from importlib.util import find_spec
 
-import attrs
+import msgspec
 
 from rpcnet._net.addresses import Address, check_setting, parse_address
 from rpcnet.errors import ConfigError
@@ -20,8 +20,7 @@ _URL = re.compile(
 """The path (``target``) may contain any printable ASCII character except a space and ``#``."""
 
 
-@attrs.frozen
-class RelayUrl:
+class RelayUrl(msgspec.Struct, frozen=True):
     """Where a client finds a relay."""
 
     text: str

@@ -23,7 +23,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Generic, Protocol, TypeVar
 
-import attrs
+import msgspec
 import trio
 from trio.lowlevel import enable_ki_protection
 
@@ -52,15 +52,14 @@ class Handshake(Protocol):
 H = TypeVar("H", bound=Handshake)
 
 
-@attrs.define(eq=False)
-class _Race:
+class _Race(msgspec.Struct, eq=False):
     """The further addresses of one dial."""
 
     untried: list[str]
     """The IP addresses without a handshake, the next one first."""
     next_at: float
     """When the next rival starts; infinity if no address is left."""
-    rivals: list[Handshake] = attrs.field(factory=list)
+    rivals: list[Handshake] = msgspec.field(default_factory=list)
 
 
 class AddressRaces(Generic[H]):

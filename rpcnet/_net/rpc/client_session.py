@@ -39,7 +39,7 @@ from functools import partial
 from itertools import cycle
 from typing import NamedTuple, cast
 
-import attrs
+import msgspec
 import trio
 
 from rpcnet._core.balancing.load_estimator import LoadEstimator
@@ -969,7 +969,7 @@ class ClientSession(Session):
             # `error_of_end` turns this kind into an error with `never_ran`. But the server has sent HELLO, so it may
             # have run calls, and the kind is replaced. A server can really refuse this side after its HELLO: it takes
             # early (0-RTT) data during the handshake, and verifies this side again at the end of the handshake.
-            self._closed = attrs.evolve(reason, kind=CloseKind.PROTOCOL)
+            self._closed = msgspec.structs.replace(reason, kind=CloseKind.PROTOCOL)
         self.is_open = False
         self._on_end()
         self._opened.set()

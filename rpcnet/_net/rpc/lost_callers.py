@@ -37,7 +37,7 @@ import heapq
 import math
 from collections.abc import Collection
 
-import attrs
+import msgspec
 
 from rpcnet._net.addresses import Address
 from rpcnet._net.ports import DatagramPort
@@ -66,8 +66,7 @@ _ROUNDING = 1e-5
 """Seconds by which two computations of the same time may differ."""
 
 
-@attrs.define(eq=False)
-class _Overdue:
+class _Overdue(msgspec.Struct, eq=False):
     """A caller that has been silent for longer than it announced."""
 
     silent_since: float

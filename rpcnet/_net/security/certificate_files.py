@@ -26,7 +26,7 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-import attrs
+import msgspec
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
@@ -66,8 +66,7 @@ Stamp = tuple[tuple[int, int, int] | None, ...]
 """The modification time, size and inode of each of some files, or None for a missing file. Shows that they changed."""
 
 
-@attrs.define(eq=False)
-class _Watched(Generic[T]):
+class _Watched(msgspec.Struct, Generic[T], eq=False):
     """A value that is read from some files, with the stamp that the files had just before they were read."""
 
     paths: tuple[Path, ...]

@@ -28,6 +28,7 @@ from functools import lru_cache
 from urllib.parse import quote, unquote
 
 import attrs
+import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
@@ -85,8 +86,7 @@ class Credentials:
         return key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
 
 
-@attrs.frozen
-class NodeIdentity:
+class NodeIdentity(msgspec.Struct, frozen=True):
     """The identity in the SAN of a certificate."""
 
     cluster: str

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Iterator
 from itertools import zip_longest
 from random import Random
 
-import attrs
+import msgspec
 import trio
 from trio.lowlevel import enable_ki_protection
 
@@ -42,8 +42,7 @@ _NOT_QUERIED = "no answer"
 _TOO_MANY = f"names more than {MAX_ADDRESSES} addresses; the first {MAX_ADDRESSES} are used"
 
 
-@attrs.frozen
-class SeedResult:
+class SeedResult(msgspec.Struct, frozen=True):
     """The last result of one source.
 
     A query that has failed or timed out keeps the previous ``addresses``, and only changes the other two fields.
@@ -57,13 +56,12 @@ class SeedResult:
     """Whether the last query succeeded."""
 
 
-@attrs.define(eq=False)
-class _Source:
+class _Source(msgspec.Struct, eq=False):
     """The state of one source."""
 
     seed: Seed
-    last: SeedResult = attrs.field(factory=SeedResult)
-    lock: trio.Lock = attrs.field(factory=trio.Lock)
+    last: SeedResult = msgspec.field(default_factory=SeedResult)
+    lock: trio.Lock = msgspec.field(default_factory=trio.Lock)
 
 
 class SeedBook:

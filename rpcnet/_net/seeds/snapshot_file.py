@@ -22,8 +22,8 @@ import logging
 import re
 from typing import Any, NoReturn
 
-import attrs
 import cbor2
+import msgspec
 import trio
 
 from rpcnet._core.codec.cbor import CBOR_ERRORS, reader, reason
@@ -45,8 +45,7 @@ _ID_RULE = re.compile(r"[0-9a-f]{32}")
 _read = reader(max_depth=8, other_keys=False)
 
 
-@attrs.frozen
-class KnownPeer:
+class KnownPeer(msgspec.Struct, frozen=True):
     """Another node, as it was last known."""
 
     id: str
@@ -56,8 +55,7 @@ class KnownPeer:
     """The ``"host:port"`` that it advertised."""
 
 
-@attrs.frozen
-class Snapshot:
+class Snapshot(msgspec.Struct, frozen=True):
     """What a node remembers."""
 
     boot_id: int

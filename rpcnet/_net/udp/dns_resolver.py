@@ -25,7 +25,7 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-import attrs
+import msgspec
 import trio
 from trio.lowlevel import enable_ki_protection
 
@@ -144,11 +144,10 @@ class DnsResolver:
         return resolver
 
 
-@attrs.define(eq=False)
-class _Answers:
+class _Answers(msgspec.Struct, eq=False):
     """The servers' answers to the queries of one lookup."""
 
-    records: dict[str, list[Any]] = attrs.field(factory=dict)
+    records: dict[str, list[Any]] = msgspec.field(default_factory=dict)
     """The records by kind. The list is empty if a name exists but has none; there is no entry if no name exists."""
     failure: Exception | None = None
     """The last failure of a query. That a name does not exist is not a failure."""

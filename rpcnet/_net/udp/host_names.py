@@ -28,7 +28,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from contextvars import Context
 
-import attrs
+import msgspec
 import trio
 from trio.lowlevel import enable_ki_protection
 
@@ -93,8 +93,7 @@ def patience_for(connect_timeout: float) -> float:
     return max(connect_timeout, _DEAD_SERVER_SECONDS)
 
 
-@attrs.define(eq=False)
-class _Answer:
+class _Answer(msgspec.Struct, eq=False):
     """The result of the last successful lookup of a name."""
 
     ips: Sequence[str]
@@ -103,21 +102,20 @@ class _Answer:
     """Whether a connection has waited in vain for a newer answer."""
 
 
-@attrs.define(eq=False)
-class _Lookup:
+class _Lookup(msgspec.Struct, eq=False):
     """One lookup of a name, which may consist of several queries."""
 
     begun_at: float
     asked_at: float
     """When the lookup began, or when a caller last ended its pause."""
-    has_result: trio.Event = attrs.field(factory=trio.Event)
+    has_result: trio.Event = msgspec.field(default_factory=trio.Event)
     """Set when the first query since ``asked_at`` has succeeded or failed."""
     pause: trio.CancelScope | None = None
     """The scope of the pause between two queries; None during a query."""
-    is_over: trio.Event = attrs.field(factory=trio.Event)
+    is_over: trio.Event = msgspec.field(default_factory=trio.Event)
     ips: Sequence[str] = ()
     """The answer; empty until there is one."""
-    error: OSError = attrs.field(factory=lambda: OSError("the DNS lookup was cancelled"))
+    error: OSError = msgspec.field(default_factory=lambda: OSError("the DNS lookup was cancelled"))
     """Why the last query has failed."""
     has_failed: bool = False
     """Whether any query has failed."""

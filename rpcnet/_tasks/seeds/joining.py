@@ -38,6 +38,7 @@ from collections.abc import Iterator
 from random import Random
 
 import attrs
+import msgspec
 import trio
 from trio.lowlevel import enable_ki_protection
 
@@ -339,7 +340,7 @@ class Joiner:
                 completed.append(item)
             else:
                 record = attrs.evolve(item.record, tags=body.tags, services=body.services)
-                completed.append(attrs.evolve(item, record=record))
+                completed.append(msgspec.structs.replace(item, record=record))
         return completed
 
     async def _check_name(self, records: list[MemberRecord]) -> None:

@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable
 
 import attrs
+import msgspec
 import pytest
 from _user_world import Peer, UserWorld, info
 
@@ -234,7 +235,7 @@ def test_a_node_forwards_a_reply_once() -> None:
     machine = world.peers[0].machine
     (send,) = machine.handle(encode_reply(reply), "n2:1", 0.0)
     assert isinstance(send, Send)
-    assert (send.node_id, decode_user(send.data)) == (info(1).id, attrs.evolve(reply, is_relayed=False))
+    assert (send.node_id, decode_user(send.data)) == (info(1).id, msgspec.structs.replace(reply, is_relayed=False))
     assert machine.handle(send.data, "n2:1", 0.0) == []
 
 
@@ -244,8 +245,8 @@ def test_the_remaining_time_of_a_query_shrinks_on_its_way() -> None:
     question = Query(Identity(info(1).id, 1, 1), 1.0, "n1:1", Selector(), "q", b"")
     machine.handle(encode_query(question), "n1:1", 0.0)
     (passed_on,) = machine.take(500, 3, 0.75)
-    assert decode_user(passed_on) == attrs.evolve(question, remaining=0.25)
-    over = attrs.evolve(question, identity=Identity(info(1).id, 1, 2), remaining=0.0)
+    assert decode_user(passed_on) == msgspec.structs.replace(question, remaining=0.25)
+    over = msgspec.structs.replace(question, identity=Identity(info(1).id, 1, 2), remaining=0.0)
     assert machine.handle(encode_query(over), "n1:1", 0.75) == []
 
 
@@ -379,6 +380,6 @@ def test_a_first_answer_shortly_before_the_deadline_uses_all_paths() -> None:
     query = QueryReceived(sender=info(1).id, name="q", payload=b"", number=1, deadline=9.0, boot_id=1, at=0.0)
     answers = machine.respond(Respond(query, b"x", at=8.5), 8.5)
     assert sum(isinstance(effect, Send) for effect in answers) == 3
-    other = attrs.evolve(question, identity=Identity(info(1).id, 1, 2))
+    other = msgspec.structs.replace(question, identity=Identity(info(1).id, 1, 2))
     receipts = machine.handle(encode_query(other), "n1:1", 0.0)
     assert sum(isinstance(effect, Send) for effect in receipts) == 1

@@ -6,6 +6,7 @@ import contextlib
 import random
 
 import attrs
+import msgspec
 import pytest
 from _user_world import UserWorld, info
 
@@ -96,12 +97,12 @@ def test_a_truncated_string_is_rejected_or_shorter(message: object, data: bytes)
         encode_event(attrs.evolve(event(1), name="")),
         encode_reply_ack(thanks) + b"x",
         encode_missing(missing) + b"x",
-        encode_missing(attrs.evolve(missing, count=0)),
-        encode_missing(attrs.evolve(missing, count=17)),
+        encode_missing(msgspec.structs.replace(missing, count=0)),
+        encode_missing(msgspec.structs.replace(missing, count=17)),
         encode_reply(receipt)[:-1] + b"\x02",
-        encode_query(attrs.evolve(QUESTION, address="nowhere")),
-        encode_query(attrs.evolve(QUESTION, remaining=3601)),
-        encode_query(attrs.evolve(QUESTION, where=Selector.parse("role=~w.*"))),
+        encode_query(msgspec.structs.replace(QUESTION, address="nowhere")),
+        encode_query(msgspec.structs.replace(QUESTION, remaining=3601)),
+        encode_query(msgspec.structs.replace(QUESTION, where=Selector.parse("role=~w.*"))),
         encode_query(QUESTION).replace(b"role=worker", b"role=worke,"),
     ],
 )
@@ -112,7 +113,7 @@ def test_a_malformed_string_is_rejected(data: bytes) -> None:
 
 def test_the_largest_configurable_event_and_answer_fit_into_a_string() -> None:
     assert len(encode_event(attrs.evolve(event(1), name="ä" * 127, payload=b"x" * (560 - 254)))) <= MAX_USER_BYTES
-    assert len(encode_reply(attrs.evolve(answer, payload=b"x" * 550))) == MAX_USER_BYTES
+    assert len(encode_reply(msgspec.structs.replace(answer, payload=b"x" * 550))) == MAX_USER_BYTES
     with pytest.raises(ConfigError, match="max_answer_bytes"):
         GossipConfig(max_answer_bytes=551)
     with pytest.raises(ConfigError, match="max_event_bytes"):
@@ -209,7 +210,7 @@ def test_a_string_is_sent_with_its_remaining_time_and_dropped_after_its_deadline
     strings.put(("query", QUESTION.identity), Waiting(data, deadline=2.0))
     assert strings.take(500, 5, 0.5) == [data]
     assert strings.take(500, 5, 1.75) == [with_remaining(data, 0.25)]
-    assert decode_user(with_remaining(data, 0.25)) == attrs.evolve(QUESTION, remaining=0.25)
+    assert decode_user(with_remaining(data, 0.25)) == msgspec.structs.replace(QUESTION, remaining=0.25)
     assert strings.take(500, 5, 2.0) == []
     assert len(strings) == 0
 

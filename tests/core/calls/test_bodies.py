@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import contextlib
 
-import attrs
 import cbor2
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -185,7 +185,7 @@ def test_a_deeply_nested_hello_is_rejected() -> None:
         nested = [nested]
     hello = Hello(protocol_min=1, protocol_max=1, library="1", node_id="n", boot_id=1, max_calls=1, max_message_bytes=1)
     with pytest.raises(ProtocolError, match="not valid CBOR"):
-        decode_hello(cbor2.dumps({**attrs.asdict(hello), "services": nested}))
+        decode_hello(cbor2.dumps({**msgspec.structs.asdict(hello), "services": nested}))
 
 
 @given(st.text(max_size=2000), st.integers(128, 4096))

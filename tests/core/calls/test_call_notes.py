@@ -1,6 +1,6 @@
 """Notes before the metadata of a call."""
 
-import attrs
+import msgspec
 import pytest
 
 from rpcnet._core.calls.bodies import Hello
@@ -20,7 +20,7 @@ def test_a_note_is_split_from_whatever_follows(metadata):
 def test_the_calls_of_a_client_of_one_server_stay():
     hello = Hello(protocol_min=1, protocol_max=1, library="", node_id="a", boot_id=1, max_calls=1, max_message_bytes=1)
     assert implied_note(hello) == (0, False)
-    assert implied_note(attrs.evolve(hello, knows_notes=False)) == (0, True)
+    assert implied_note(msgspec.structs.replace(hello, knows_notes=False)) == (0, True)
 
 
 @pytest.mark.parametrize("stays", [False, True])

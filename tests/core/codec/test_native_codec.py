@@ -521,7 +521,7 @@ def test_a_long_string_is_not_copied() -> None:
 @pytest.mark.parametrize("receive", [bytes, LongBody, lambda body: ReceivedParts([body[:9], body[9:]])])
 def test_long_messages_are_decoded_natively_however_they_arrive(count: int, receive: Callable[[bytes], Any]) -> None:
     one, numbers = native_codec(list[float]), [1.5] * count
-    one.result._method = attrs.evolve(one.result._method, read=None)
+    one.result._method = msgspec.structs.replace(one.result._method, read=None)
     assert one.decode_result(receive(cbor2.dumps(numbers))) == numbers
 
 

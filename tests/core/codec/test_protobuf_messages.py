@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, NewType, NotRequired, TypedDict
 
 import attrs
 import cbor2
+import msgspec
 import pydantic
 import pytest
 from _contracts import LIMIT, NATIVE
@@ -193,7 +194,9 @@ def test_a_message_is_serialized_once_and_parsed_once(codec_of, size, monkeypatc
 
     check_annotation(Product, "here")
     usual = CUSTOM_TYPES[Product]
-    counting = attrs.evolve(usual, encode=noted("serialize", usual.encode), decode=noted("parse", usual.decode))
+    counting = msgspec.structs.replace(
+        usual, encode=noted("serialize", usual.encode), decode=noted("parse", usual.decode)
+    )
     monkeypatch.setitem(CUSTOM_TYPES, Product, counting)
     codec, product = codec_of(Product), Product(picture=bytes(size))
     codec.decode_arguments(bytes(codec.encode_arguments((product,), {})))
@@ -295,7 +298,7 @@ def test_a_lack_of_memory_is_not_reported_as_an_invalid_message(codec_of, monkey
         raise MemoryError
 
     body = bytes(codec_of(Product).encode_result(LAMP))
-    failing = attrs.evolve(CUSTOM_TYPES[Product], encode=run_out_of_memory, decode=run_out_of_memory)
+    failing = msgspec.structs.replace(CUSTOM_TYPES[Product], encode=run_out_of_memory, decode=run_out_of_memory)
     monkeypatch.setitem(CUSTOM_TYPES, Product, failing)
     codec = codec_of(Product)
     with pytest.raises(rpcnet.ResourceExhausted, match="not enough memory"):

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 import attrs
 import cbor2
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -107,7 +108,7 @@ def as_update(record: MemberRecord, entries: list[Accusation], age: float) -> Up
 
 
 def as_ack(ack: Ack) -> Ack:
-    return attrs.evolve(ack, you=None) if ack.is_sender_unknown else ack
+    return msgspec.structs.replace(ack, you=None) if ack.is_sender_unknown else ack
 
 
 updates = st.builds(as_update, records, st.lists(accusations, max_size=MAX_ACCUSERS), ages)
@@ -193,7 +194,7 @@ def test_a_datagram_is_decoded_as_it_was_encoded(
     assert decoded.user == tuple(user)
     if isinstance(head, PingReq) and isinstance(decoded.head, PingReq):
         assert decoded.head.remaining == pytest.approx(head.remaining, abs=0.001)
-        head = attrs.evolve(head, remaining=decoded.head.remaining)
+        head = msgspec.structs.replace(head, remaining=decoded.head.remaining)
     assert decoded.head == head
 
 
@@ -432,7 +433,7 @@ NAMED = attrs.evolve(PLAIN, tags={}, services=(), digest=bytes(range(12)))
         (encode(None, signs=[(LIVELY, 0.0)])[:-7] + b"\x42" + bytes(6), "not halted follows others"),
         (encode(None, Update(SUSPECTED, (Accusation(OTHER, 2.0),)))[:-1] + b"\x02", "2 is neither 0 nor 1"),
         (encode(None, Update(SUSPECTED))[:-1] + bytes([MAX_ACCUSERS + 1]) + bytes(18 * 6), "6 accusers"),
-        (encode(Ping(1, PLAIN.id, PLAIN.id, attrs.evolve(STATUS, boot_id=2**63))), "boot id"),
+        (encode(Ping(1, PLAIN.id, PLAIN.id, msgspec.structs.replace(STATUS, boot_id=2**63))), "boot id"),
     ],
 )
 def test_errors_describe_the_problem(payload: bytes, message: str) -> None:
@@ -518,7 +519,7 @@ def test_the_largest_record_fits_into_an_ack() -> None:
     assert len(encode_update(largest)) == 1072
     payload = encode(ack, Update(largest))
     assert 1100 < len(payload) <= MAX_PAYLOAD_BYTES
-    relayed = attrs.evolve(ack, you=None, node=OTHER)
+    relayed = msgspec.structs.replace(ack, you=None, node=OTHER)
     assert len(encode(relayed, Update(largest))) <= MAX_PAYLOAD_BYTES
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-import attrs
+import msgspec
 import pytest
 from _partition_bench import Watcher, info
 from _swim_bench import machine, record
@@ -172,7 +172,7 @@ def test_a_tally_does_not_count_its_sender_beyond_when_that_was_sure():
     wait(nodes, 2)
     hears_from(other, IDS[2:5])
     wait(nodes, 1)
-    asker.machine.hear(attrs.evolve(answer(other, last_question(asker)), age=10.0), asker.now)
+    asker.machine.hear(msgspec.structs.replace(answer(other, last_question(asker)), age=10.0), asker.now)
     assert sizes(asker) == [9, 10]
 
 
@@ -268,7 +268,7 @@ TALLY = Tally(is_collecting=True, unit=2.0, generations=((b"\xcd" * 8, 7),), ans
 def test_a_tally_has_the_documented_bytes():
     plain = Standing(IDS[1], 2.0, 0.0)
     text = encode_standing(plain) + bytes.fromhex("01 4000000000000000 01 cdcdcdcdcdcdcdcd 07 03ff")
-    standing = attrs.evolve(plain, tally=TALLY)
+    standing = msgspec.structs.replace(plain, tally=TALLY)
     assert (encode_standing(standing), decode_standing(text)) == (text, standing)
 
 
@@ -276,8 +276,11 @@ def test_a_tally_has_the_documented_bytes():
     "message",
     [
         AskStanding(IDS[1], 0.0, (bytes(8),) * (MAX_DIGESTS + 1)),
-        Standing(IDS[1], 0.0, 0.0, tally=attrs.evolve(TALLY, generations=())),
-        *(Standing(IDS[1], 0.0, 0.0, tally=attrs.evolve(TALLY, unit=unit)) for unit in (0, -1, math.inf, math.nan)),
+        Standing(IDS[1], 0.0, 0.0, tally=msgspec.structs.replace(TALLY, generations=())),
+        *(
+            Standing(IDS[1], 0.0, 0.0, tally=msgspec.structs.replace(TALLY, unit=unit))
+            for unit in (0, -1, math.inf, math.nan)
+        ),
     ],
 )
 def test_invalid_digests_and_tallies_are_rejected(message):

@@ -5,6 +5,7 @@ import random
 from collections import Counter
 
 import attrs
+import msgspec
 import pytest
 
 from rpcnet._core.membership.members import FIRST_VITALS, NO_VITALS, MemberRecord
@@ -184,7 +185,7 @@ def test_only_the_answer_of_a_witness_to_this_process_counts(strategy, changes):
     world.held_answers = []
     world.run(30)
     asker, answer = world.held_answers[-1]
-    asker.prover.hear(attrs.evolve(answer, **changes), world.now)
+    asker.prover.hear(msgspec.structs.replace(answer, **changes), world.now)
     world.run(1)
     assert asker.writable == (not changes)
 
@@ -441,10 +442,10 @@ def test_a_message_is_only_decoded_at_its_exact_size(message, size):
         {"owner_age": -1.0},
         {"proof_age": math.nan},
         {"named": (NAMED,) * (MAX_NAMED + 1)},
-        {"named": (attrs.evolve(NAMED, lost_for=-1.0),)},
-        {"named": (attrs.evolve(NAMED, lost_for=math.inf),)},
+        {"named": (msgspec.structs.replace(NAMED, lost_for=-1.0),)},
+        {"named": (msgspec.structs.replace(NAMED, lost_for=math.inf),)},
     ],
 )
 def test_an_impossible_answer_is_rejected(changes):
     with pytest.raises(MessageError):
-        decode_proof_message(encode_proof_message(attrs.evolve(ANSWER, **changes)))
+        decode_proof_message(encode_proof_message(msgspec.structs.replace(ANSWER, **changes)))

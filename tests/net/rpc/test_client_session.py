@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-import attrs
+import msgspec
 import pytest
 import trio
 from _quic_engines import pytest_generate_tests, quic_engine  # noqa: F401
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.quick
 
 async def test_a_server_that_stops_during_the_handshake_ends_only_its_connection() -> None:
     pair = Pair()
-    session = ClientSession(as_pump(Pump()), SMALL, attrs.evolve(HELLO, services=()), on_end=lambda: None)
+    session = ClientSession(as_pump(Pump()), SMALL, msgspec.structs.replace(HELLO, services=()), on_end=lambda: None)
     session.attach(pair.client.dial(SERVER, session, expected_name="b", now=0.0))
     pair.run(LATENCY / 2)
     pair.now = LATENCY
@@ -43,7 +43,7 @@ async def test_a_server_that_stops_right_after_its_greeting_is_not_blamed_for_it
 
     pair = Pair(on_accept=lambda server: setattr(server, "on_data", greet_and_stop))
     pump = Pump()
-    session = ClientSession(as_pump(pump), SMALL, attrs.evolve(HELLO, services=()), on_end=lambda: None)
+    session = ClientSession(as_pump(pump), SMALL, msgspec.structs.replace(HELLO, services=()), on_end=lambda: None)
     session.attach(pair.client.dial(SERVER, session, expected_name="b", now=0.0))
     pair.run(0.1)
     pump.flush()
@@ -55,7 +55,7 @@ async def test_a_server_that_stops_right_after_its_greeting_is_not_blamed_for_it
 
 async def test_all_tasks_that_wait_for_the_output_wake_when_it_is_acknowledged() -> None:
     pair, pump = Pair(), Pump()
-    session = ClientSession(as_pump(pump), SMALL, attrs.evolve(HELLO, services=()), on_end=lambda: None)
+    session = ClientSession(as_pump(pump), SMALL, msgspec.structs.replace(HELLO, services=()), on_end=lambda: None)
     session.attach(pair.client.dial(SERVER, session, expected_name="b", now=0.0))
     pair.run(0.1)
     pump.flush()
@@ -70,7 +70,7 @@ async def test_all_tasks_that_wait_for_the_output_wake_when_it_is_acknowledged()
 
 async def test_data_on_an_unused_lane_ends_only_the_connection() -> None:
     link = Link(is_client=True)
-    session = ClientSession(as_pump(Pump()), SMALL, attrs.evolve(HELLO, services=()), on_end=lambda: None)
+    session = ClientSession(as_pump(Pump()), SMALL, msgspec.structs.replace(HELLO, services=()), on_end=lambda: None)
     session.attach(link)
     link.attach(session)
     link.take(0, encode_frame(FrameKind.HELLO, 0, body=encode_hello(HELLO)))

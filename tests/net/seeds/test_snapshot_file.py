@@ -5,8 +5,8 @@ import os
 from pathlib import Path
 from random import Random
 
-import attrs
 import cbor2
+import msgspec
 import pytest
 import trio
 from hypothesis import given, settings
@@ -141,7 +141,7 @@ def test_a_file_of_another_version_is_rejected_by_number() -> None:
 
 
 def test_no_more_peers_are_written_than_can_be_read() -> None:
-    many = attrs.evolve(SNAPSHOT, peers=tuple(peer(number) for number in range(1000)))
+    many = msgspec.structs.replace(SNAPSHOT, peers=tuple(peer(number) for number in range(1000)))
     data = encode_snapshot(many, "prod", "a")
     assert decode_snapshot(data, "prod", "a").peers == many.peers[:256]
 
@@ -181,7 +181,7 @@ async def test_an_unchanged_snapshot_is_not_written(autojump_clock: MockClock) -
     environment.files.clear()
     await file.save(SNAPSHOT)
     assert environment.files == {}
-    await file.save(attrs.evolve(SNAPSHOT, incarnation=4))
+    await file.save(msgspec.structs.replace(SNAPSHOT, incarnation=4))
     assert list(environment.files) == [PATH]
 
 
@@ -259,7 +259,7 @@ async def test_a_symbolic_link_is_kept(tmp_path: Path) -> None:
     link, real = tmp_path / "link", tmp_path / "real"
     link.symlink_to(real)
     for incarnation in (3, 4):
-        await file_of(RealEnvironment(), link).save(attrs.evolve(SNAPSHOT, incarnation=incarnation))
+        await file_of(RealEnvironment(), link).save(msgspec.structs.replace(SNAPSHOT, incarnation=incarnation))
         assert decode_snapshot(real.read_bytes(), "prod", "a").incarnation == incarnation
     assert link.is_symlink()
 
@@ -300,7 +300,7 @@ async def test_a_write_failure_is_logged_once_until_it_succeeds(
     path.unlink()
     path.mkdir()
     for incarnation in (4, 5):
-        await file.save(attrs.evolve(SNAPSHOT, incarnation=incarnation))
+        await file.save(msgspec.structs.replace(SNAPSHOT, incarnation=incarnation))
     assert len(caplog.records) == 2
     assert names_in(path.parent) == ["a.snapshot"]
 

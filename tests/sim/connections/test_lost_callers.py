@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 import attrs
+import msgspec
 import pytest
 import trio
 
@@ -224,7 +225,7 @@ def test_a_paused_caller_keeps_its_calls_despite_single_reports():
 
 def test_a_caller_that_announces_no_silence_keeps_its_calls_despite_constant_reports(monkeypatch):
     def older_hello_of(config):
-        return attrs.evolve(hello_of(config), max_silence=None)
+        return msgspec.structs.replace(hello_of(config), max_silence=None)
 
     async def scenario(cluster):
         world = World(cluster)

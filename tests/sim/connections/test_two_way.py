@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Awaitable, Callable
 
-import attrs
+import msgspec
 import pytest
 import trio
 from _hostile_streams import Scene, engine_of, play
@@ -419,7 +419,7 @@ def test_nodes_without_support_for_reverse_calls_use_one_connection_each(
 
     def hello_of(config: rpcnet.RpcConfig, *, node_id: str, **more: object) -> Hello:
         hello = common.hello_of(config, node_id=node_id, **more)  # type: ignore[arg-type]
-        return attrs.evolve(hello, two_way=node_id not in old_ids)
+        return msgspec.structs.replace(hello, two_way=node_id not in old_ids)
 
     monkeypatch.setattr("rpcnet._assembly.node.hello_of", hello_of)
 

@@ -6,6 +6,7 @@ import struct
 from collections.abc import Awaitable, Callable
 
 import attrs
+import msgspec
 import pytest
 import trio
 from _raw_peer import Connection, RawPeer, hello, open_raw_peer
@@ -194,7 +195,7 @@ def test_nodes_without_a_common_version_report_it_to_each_other(
     def other_hello(node: NodeAssembly) -> Hello:
         said = original(node)
         is_new = (node.name == "late") is dialler_is_newer
-        return attrs.evolve(said, protocol_min=7, protocol_max=9) if is_new else said
+        return msgspec.structs.replace(said, protocol_min=7, protocol_max=9) if is_new else said
 
     monkeypatch.setattr(NodeAssembly, "_hello", other_hello)
 

@@ -38,7 +38,7 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-import attrs
+import msgspec
 from aioquic import tls
 from aioquic.buffer import Buffer  # type: ignore[attr-defined]
 from aioquic.quic.configuration import QuicConfiguration
@@ -85,8 +85,7 @@ _LEAST_SEALED = 4 + 16
 _SPIN_BIT = 0x20  # RFC 9000, 17.4
 
 
-@attrs.define(eq=False)
-class Established:
+class Established(msgspec.Struct, eq=False):
     """What the fast paths need from an established connection."""
 
     space: QuicPacketSpace
