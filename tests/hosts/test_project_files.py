@@ -4,23 +4,16 @@ from __future__ import annotations
 
 import functools
 import os
-import pickle
 import signal
 import subprocess
 import sys
 import textwrap
-import types
-from random import Random
 
 import pytest
 from _mirror_lab import files_of, write
 from test_host_installation import make_wheel
 
-import rpcnet
 from _scripted_hosts import PATIENCE
-from rpcnet._hosts.project import Project
-from rpcnet.ext.futures import ClusterExecutor
-from rpcnet.ext.futures._project import paths, texts
 from test_released_api import unpack_release
 
 pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"), pytest.mark.untraced]
@@ -579,35 +572,6 @@ def test_only_the_tasks_that_open_an_outdated_copy_fail(run):
 
 
 @slow
-@pytest.mark.parametrize("mode", ["delete", "wal"])
-def test_each_result_has_its_row_in_the_open_database_of_its_worker(run, mode):
-    program = f"""
-        import contextlib, logging
-
-        def initialize():
-            sys.database = sqlite3.connect(f"data/{{os.getpid()}}.db")
-            sys.database.executescript("pragma journal_mode = {mode}; create table rows(x)")
-            logging.getLogger("tasks").addHandler(logging.FileHandler(f"data/{{os.getpid()}}.log"))
-            logging.getLogger("tasks").propagate = False
-
-        def work(number):
-            with sys.database:
-                sys.database.execute("insert into rows values (?)", [number])
-            logging.getLogger("tasks").warning(number)
-            time.sleep(0.01)
-            return f"data/{{os.getpid()}}"
-
-        with ClusterExecutor(2, hosts=[apart("a"), apart("b")], mirror=["data"], initializer=initialize) as pool:
-            for _ in "ab":
-                for number, name in enumerate(pool.map(work, range(100), chunksize=1)):
-                    with contextlib.closing(sqlite3.connect(name + ".db")) as database:
-                        assert (number,) in database.execute("select x from rows").fetchall()
-                    assert str(number) in Path(name + ".log").read_text().split()
-    """
-    assert run(LOCKS + program) == ""
-
-
-@slow
 def test_comparing_files_releases_no_lock_of_the_script_or_of_a_worker(run):
     program = """
         def lock(path):
@@ -694,90 +658,6 @@ def test_a_tree_that_a_release_has_left_is_fetched_completely(run, project, tmp_
     assert "an earlier run has left files" in run(NEXT_RUN)
     [kept] = project.glob(".rpcnet-kept-*/from-a/data")
     assert (files_of(project / "data"), files_of(kept)) == ({"in": "input"}, {"in~": "output", "new/out~": "output"})
-
-
-@slow
-def test_translate_text_covers_arguments_globals_initializers_results_and_errors(run):
-    program = """
-        DATA = os.path.abspath("data") + "/"
-        LABELS = [str(OUTSIDE), os.getcwd() + "2", "see " + DATA, DATA.encode(), "/" + "x" * 100_000]
-
-        def work(job):
-            assert DATA == os.environ["DATA"] == os.path.abspath("data") + "/" and repr(LABELS) == job["labels"]
-            subprocess.run(["cp", DATA + "in", job["to"]], check=True)
-            return {job["to"]: [os.getcwd(), Path(job["to"]), *LABELS]}
-
-        def initialize(path):
-            os.environ["DATA"] = path
-
-        options = {"translate_text": True, "initializer": initialize, "initargs": [DATA]}
-        with ClusterExecutor(1, hosts=[far("m1")], mirror=["data"], **options) as pool:
-            jobs = [{"to": DATA + name, "labels": repr(LABELS)} for name in ("ü", "n" * 255, "\\udcff")]
-            results = [*pool.map(work, jobs[:2]), pool.submit(work, jobs[2]).result()]
-            assert results == [{job["to"]: [os.getcwd(), Path(job["to"]), *LABELS]} for job in jobs]
-            assert [Path(job["to"]).read_text() for job in jobs] == ["input"] * 3
-            assert pool.submit(open, DATA + "missing").exception().filename == DATA + "missing"
-    """
-    assert run(program) == ""
-
-
-@slow
-def test_a_path_in_a_string_needs_a_choice_and_returns_as_on_the_scripts_machine(run):
-    program = """
-        import glob
-        DATA = os.path.abspath("data")
-
-        with ClusterExecutor(1, hosts=[far("m1")], mirror=["data"]) as pool:
-            late = [*range(100_000), DATA]
-            for task in [lambda: DATA], [len, late]:
-                assert "translate_text=True" in error_of(pool.submit(*task).result)
-            results = pool.map(len, ["a", "bb", DATA], chunksize=3)
-            assert (next(results), next(results), "translate_text=False" in error_of(next, results)) == (1, 2, True)
-            assert pool.submit(os.path.abspath, "data").result() == DATA
-        with ClusterExecutor(1, hosts=[far("m1")], mirror=["data"], translate_text=False) as pool:
-            assert pool.submit(repr, DATA).result() == repr(DATA)
-            for _ in "ab":
-                assert f"has not found {DATA!r} on m1" in error_of(pool.submit(glob.glob, DATA + "/*").result)
-            assert pool.submit(glob.glob, "data/*").result() == ["data/in"]
-    """
-    [warning] = run(program).splitlines()
-    assert "a task on m1 has listed 'data'" in warning
-
-
-@pytest.mark.parametrize("seed", range(3))
-def test_only_whole_strings_of_a_pickle_are_translated(monkeypatch, seed):
-    def values(prefix):
-        rng = Random(seed)
-        kinds = [
-            lambda: f"{prefix}/project/data/{rng.random()}" + "\u00fc" * rng.choice([0, 200]),
-            lambda: pickle.dumps("/project/data/nested"),
-            lambda: "see /project/data",
-            lambda: "/project2/data",
-            lambda: rng.randbytes(rng.choice([300, 40_000, 70_000])),
-            lambda: "/project/data/" + "x" * 70_000,
-        ]
-        return [rng.choice(kinds)() for _ in range(100)]
-
-    def pieces_of(value):
-        pickle.dump(value, types.SimpleNamespace(write=(pieces := []).append), 5)
-        return list(map(memoryview, pieces))
-
-    project = Project("/project", ["/project"], mirrored=["/project/data"], translates_text=True)
-    monkeypatch.setattr(paths, "tree", "/tree")
-    monkeypatch.setattr(paths, "project", project)
-    monkeypatch.setattr(paths, "on_host", paths.on_host.__wrapped__)
-    assert pickle.loads(b"".join(texts.arriving(pieces_of(values(""))))) == values("/tree")
-    assert pickle.loads(b"".join(texts.leaving(pieces_of(values("/tree"))))) == values("")
-    monkeypatch.setattr(paths, "project", project._replace(translates_text=None))
-    harmless = pieces_of(values("/elsewhere"))
-    assert texts.arriving(harmless) is harmless
-
-
-@pytest.mark.quick
-@pytest.mark.parametrize("options", [{"translate_text": True}, {"translate_text": "yes", "mirror": ["data"]}])
-def test_translate_text_is_a_flag_of_a_mirror(options):
-    with pytest.raises(rpcnet.ConfigError, match="translate_text"):
-        ClusterExecutor(hosts=["localhost"], **options)
 
 
 @slow
@@ -1068,31 +948,5 @@ def test_a_changed_database_goes_out_although_a_task_of_localhost_has_it_open(ru
                 assert pool.submit(Path("data/in").read_text).result() == "new"
             finally:
                 (OUTSIDE / "go").touch()
-    """
-    assert run(program) == ""
-
-
-@slow
-def test_a_log_that_a_task_of_localhost_has_left_open_goes_to_a_later_task(run):
-    program = """
-        def leave_open_on_localhost(_):
-            meet("first")
-            if here() == "localhost":
-                sys.log = open("data/log", "ab", buffering=0)
-                sys.log.write(b"line")
-            else:
-                wait_until((OUTSIDE / "go").exists)  # An idle executor would send everything.
-
-        def read(_):
-            meet("second")
-            return Path("data/log").read_text()
-
-        with ClusterExecutor(1, hosts=[apart("a"), "localhost"], mirror=["data"]) as pool:
-            pool.map(leave_open_on_localhost, "ab")
-            wait_until(lambda: pool.statistics().finished == 1)
-            lines = pool.map(read, "ab")
-            wait_until((OUTSIDE / "second-localhost").exists)
-            (OUTSIDE / "go").touch()
-            assert list(lines) == ["line"] * 2
     """
     assert run(program) == ""

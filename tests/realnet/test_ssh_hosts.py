@@ -146,7 +146,7 @@ def test_each_failure_of_ssh_names_its_host_and_the_remedy(lab):
     with script_on(laptop) as script:
         (laptop.files / "project" / "long.py").write_text("#" * 100_000)
         with pytest.raises(ScriptError, match="no host has started") as caught:
-            script(f"start(hosts=[{', '.join(messages)}])")
+            script(f"start(hosts=[{', '.join(messages)}], include=['long.py'])")
         for message in messages.values():
             caught.match(f"\n{message}")
         assert script("start(hosts=['typo', 'm1'])") == {"m1": "alive"}
