@@ -66,7 +66,7 @@ def worker(run):
         yield Worker(process)
 
 
-def fetch(run, *, at_third_look=bool):
+def fetch(run, *, at_third_look=bool, is_last=False):
     """Fetch the files of a result, and return its problem."""
 
     def count_looks(frame):
@@ -76,6 +76,8 @@ def fetch(run, *, at_third_look=bool):
 
     looks = itertools.count(1)
     run.hosts["a"].on_frame = count_looks
+    if is_last:
+        return run.end()
     run.mirror.fetch_for_results(remote := run.mirror.remotes["a"])
     run.hosts["a"].on_frame = bytes
     return remote.receipt.problem
@@ -126,13 +128,23 @@ def test_a_result_waits_while_the_next_task_is_in_the_middle_of_a_write(here, ru
     assert (fetch(run, at_third_look=lambda: worker.run("db.rollback()")), rows(here)) == ("", [1])
 
 
-def test_a_result_waits_while_the_script_reads_the_previous_version(here, run, worker, monkeypatch):
+@pytest.mark.parametrize("is_last", [False, True])
+def test_a_result_waits_while_the_script_reads_the_previous_version(here, run, worker, monkeypatch, is_last):
     monkeypatch.setattr(rounds, "_AWAITED_TIMEOUT", 600)
     worker.connect("delete")
     fetch(run)
     worker.task(insert(1))
     with contextlib.closing(sqlite3.connect(here / "data/db", check_same_thread=False)) as reader:
-        assert (fetch(run, at_third_look=reader.close), rows(here)) == ("", [1])
+        assert (fetch(run, at_third_look=reader.close, is_last=is_last), rows(here)) == ("", [1])
+
+
+def test_a_reader_that_stays_open_makes_the_last_version_a_conflict(here, run, worker, monkeypatch):
+    monkeypatch.setattr(rounds, "_AWAITED_TIMEOUT", 0.2)
+    worker.connect("delete")
+    fetch(run)
+    worker.task(insert(1))
+    with contextlib.closing(sqlite3.connect(here / "data/db")):
+        assert "from-a/data/db~' (a process has the file open for writing)" in run.end()
 
 
 def test_a_database_that_stays_locked_fails_the_result_and_comes_with_its_journal_in_the_end(

@@ -162,8 +162,8 @@ class Changes:
 
     def _prepare_databases(self, tree: Tree, stamps: dict[str, Stamp | None], *, is_early: bool) -> None:
         """Find the databases that results may need, and update the changed ``stamps`` for those that are open."""
-        # Without events, nothing shows whether a finished chunk has written a database.
-        written = self.feed.finished if self.feed.has_events else stamps.keys()
+        # While tasks run, only events show whether a finished chunk has written a database.
+        written = self.feed.finished if is_early and self.feed.has_events else stamps.keys()
         self._databases = {}
         for name in set(map(databases.database_of, {*self._left_open, *written})):
             stamp = stamps.get(name) or tree.stamp(name)

@@ -175,9 +175,14 @@ class Collection:
         look: the request for the hosts, which says whether tasks may be running.
         expects_leftovers: whether lost tasks may have run again. The first attempt and the retry then write the same
             files, which is not reported as a conflict.
+        is_patient: whether another pass can follow even if no task runs. An awaited file whose old version the script
+            has open is then left for that pass, instead of being a conflict.
     """
 
-    def __init__(self, project: Project, ledger: Ledger, look: Look, *, expects_leftovers: bool) -> None:
+    def __init__(
+        self, project: Project, ledger: Ledger, look: Look, *, expects_leftovers: bool, is_patient: bool
+    ) -> None:
+        self._is_patient = is_patient
         self._project = project
         self._ledger = ledger
         self._look = look
@@ -384,13 +389,16 @@ class Collection:
                 # While tasks run, `must_wait` postpones two actions, whose changes the host then reports again:
                 # * KEEP, for a finished version that has lost a conflict. The name is then disputed.
                 # * FETCH, for half a file whose task runs again.
-                waits_for_last_task = self._look.is_early and must_wait(changes[host], action)
-                if not waits_for_last_task:
-                    self._visits[host].actions[name] = action
+                visit = self._visits[host]
+                is_only_open = ours.is_open and ours.digest == changes[host].base_digest
+                is_awaited_but_open = is_only_open and name in visit.report.awaited
+                may_wait = self._look.is_early or (self._is_patient and is_awaited_but_open)
+                if not (may_wait and must_wait(changes[host], action)):
+                    visit.actions[name] = action
                 elif action is Action.KEEP:
-                    self._visits[host].disputed.add(name)
-                    if ours.is_open and ours.digest == changes[host].base_digest:
-                        self._visits[host].open_here.add(name)
+                    visit.disputed.add(name)
+                    if is_awaited_but_open:
+                        visit.open_here.add(name)
 
     def _ask_digests(self, names: Iterable[str], remote: Remote) -> None:
         """Get the digests that a host has left ``UNREAD`` for some names. Drop the changes that it cannot read."""

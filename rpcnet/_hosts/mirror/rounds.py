@@ -373,7 +373,7 @@ class Mirror:
         moment = self.ledger.now()
         problems = []
         if any(remote.prefix for remote in remotes):
-            failures = self._collect(remotes, Look(is_early=False), expects_leftovers=expects_leftovers)
+            failures = self._collect_patiently(remotes, expects_leftovers=expects_leftovers)
             for remote, failed in failures.items():
                 remote.receipt = Receipt(moment)  # without a problem, because this method returns the problems
                 problems += self._not_fetched(remote, failed, tolerated=())
@@ -389,6 +389,17 @@ class Mirror:
         conflicts = self._postponed
         self._postponed = []
         return list(dict.fromkeys(conflicts + problems))  # without duplicates
+
+    def _collect_patiently(self, remotes: list[Remote], *, expects_leftovers: bool) -> Failures:
+        """Collect while no task runs. Wait a while if the script still reads a database for its previous result."""
+        until = time.monotonic() + _AWAITED_TIMEOUT
+        look = Look(is_early=False)
+        while True:
+            is_patient = time.monotonic() < until
+            failures = self._collect(remotes, look, expects_leftovers=expects_leftovers, is_patient=is_patient)
+            if not (is_patient and any(remote.awaited for remote in failures)):
+                return failures
+            time.sleep(_RETRY_INTERVAL)
 
     def merged_appends(self, appended: set[str]) -> list[str]:
         """After a round, return a problem if several hosts have appended equal text to one of the ``appended`` files.
@@ -638,7 +649,9 @@ class Mirror:
 
     # --- at any time, with the locks of the hosts
 
-    def _collect(self, remotes: Sequence[Remote], look: Look, *, expects_leftovers: bool) -> Failures:
+    def _collect(
+        self, remotes: Sequence[Remote], look: Look, *, expects_leftovers: bool, is_patient: bool = False
+    ) -> Failures:
         """Run a ``Collection``, and return the failures of each host that was not lost. Conflicts are postponed."""
 
         def collect() -> Failures:
@@ -646,7 +659,9 @@ class Mirror:
                 # A host that worked in place is lost, so any file on the script's disk may be half written. The ledger
                 # records that doubt until the end of the round.
                 self.ledger.in_place = Origin.INTERRUPTED
-            collection = Collection(self.project, self.ledger, look, expects_leftovers=expects_leftovers)
+            collection = Collection(
+                self.project, self.ledger, look, expects_leftovers=expects_leftovers, is_patient=is_patient
+            )
             conflicts = collection.run(remotes)
             self._postponed.extend(conflicts)
             if collection.kept:
