@@ -21,7 +21,8 @@ The rules of this file:
 * The handler may fill the same objects for each batch. So the outcome of every call is *captured*, which means encoded
   or copied, as soon as the handler returns.
 * An error that the handler raises may be about one caller's input, such as ``NotFound``. So the callers of a batch of
-  several calls get neither its message nor a status that would be wrong for them; see :func:`_for_all_callers`.
+  several calls get neither its message nor a status that would be wrong for them; see ``for_all_callers``.
+  Middleware sees an error without a status unchanged, but what it makes of that error is treated in the same way.
 * A call does not enter a batch if it is cancelled, has expired, or has waited for ``queue_timeout``. Without that
   setting, a call may wait for any length of time, because each batch ends at some time.
 
@@ -79,11 +80,11 @@ from rpcnet._services.keys import key_text
 from rpcnet._util.context import call_depth, served_call, serving_run
 from rpcnet._util.error_copies import copy_of_error
 from rpcnet.config import RpcConfig
-from rpcnet.errors import ConfigError, DeadlineExceeded, Internal, Status, StatusError, error_for_status
+from rpcnet.errors import ConfigError, DeadlineExceeded, Internal, StatusError
 
 from .capture import Capture, Captured, Failed, Later, captured_inside
 from .drain import Drain
-from .errors import leading_error, note_failure
+from .errors import for_all_callers, leading_error, note_failure
 from .handlers import Invoke
 from .shedding import DRAINING, no_thread, overloaded
 from .timeouts import HandlerTimeouts
@@ -94,14 +95,6 @@ _BEFORE_TIMEOUT = 0.9
 """The share of ``queue_timeout`` after which a batch starts, however long ``max_wait`` is."""
 _MAX_ASIDE = 100
 """While more batches than this are aside, each perhaps with a thread, no new batch starts."""
-_TRUE_FOR_ALL = (
-    Status.UNAVAILABLE,
-    Status.RESOURCE_EXHAUSTED,
-    Status.DEADLINE_EXCEEDED,
-    Status.ABORTED,
-    Status.CANCELLED,
-)
-"""The statuses that only say that the work was not done. They claim nothing about an input, and govern retries."""
 
 Place = Callable[..., Awaitable[Any]]
 """Runs a function with arguments in a thread or in asyncio, as the handler requires, and returns its result."""
@@ -168,15 +161,17 @@ class _Batch:
             with self._span(method):
                 yield
         except Exception as error:
-            if self._may_share(leading_error(error)):
+            leading = leading_error(error)
+            if len(self.members) == 1 or leading is self.common_error:
                 raise
-            raise _for_all_callers(cast("StatusError", leading_error(error)), method) from error
+            if isinstance(leading, StatusError):
+                raise for_all_callers(leading, method) from error
+            # Callers only learn the class of an error without a status, unless middleware translates that error.
+            for member in self.members:
+                member.call.has_error_of_batch = True
+            raise
         finally:
             self.common_error = None  # Its traceback refers to this batch.
-
-    def _may_share(self, error: BaseException) -> bool:
-        """Return whether each call may get an error. Of an error without a status, callers only learn the class."""
-        return len(self.members) == 1 or error is self.common_error or not isinstance(error, StatusError)
 
     def _span(self, method: str) -> AbstractContextManager[object]:
         """Return the context manager with the batch's tracing span; it does nothing unless a call is traced."""
@@ -556,22 +551,6 @@ def noted_for_batch(call: object, arguments: Hashable, error: BaseException) -> 
         if all(type(value) is key_type and _exact(value) == key for value in values):
             call.common_error = error
     return error
-
-
-class BatchError(Exception):
-    """The handler of a batch has raised an error that may only be true for one call. Callers get ``Internal``."""
-
-
-def _for_all_callers(error: StatusError, method: str) -> Exception:
-    """Return what the calls of a batch fail with, in place of an error that may be about the input of one of them."""
-    if error.status not in _TRUE_FOR_ALL:
-        return BatchError(
-            f"{method} has raised {type(error).__name__} for a whole batch; return it in the list instead"
-        )
-    log.info("a batch of %s has failed: %r", method, error, extra={"method": method})
-    shared = error_for_status(error.status, f"the batch of {method} has failed; the node logs the reason at level INFO")
-    shared.is_passed_on = error.never_ran or error.is_local or error.is_passed_on  # as in `answer_to`
-    return shared
 
 
 def _exact(key: object) -> Hashable:

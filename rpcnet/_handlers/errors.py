@@ -15,6 +15,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import logging
 import re
 import sys
 from collections.abc import Iterator
@@ -38,6 +39,15 @@ from rpcnet.errors import (
 
 from .asyncio.hints import HINT, lacks_asyncio
 
+log = logging.getLogger("rpcnet.rpc")
+_TRUE_FOR_ALL = (
+    Status.UNAVAILABLE,
+    Status.RESOURCE_EXHAUSTED,
+    Status.DEADLINE_EXCEEDED,
+    Status.ABORTED,
+    Status.CANCELLED,
+)
+"""The statuses that only say that the work was not done. They claim nothing about an input, and govern retries."""
 _WRONG_TYPE = re.compile(
     r": (returned the wrong type: result(?:\.\w+|\[[^]]*\])*)(: expected [^;:]+?, got [A-Za-z_][\w.]*)?"
     r"|: (returned an unsupported value: result.{,500})"
@@ -125,6 +135,21 @@ def answer_to(error: BaseException, codec: MethodCodec, *, may_block: bool) -> S
 def _status_of(error: StatusError, message: object) -> StatusError:
     """Return a new error to send, with the status and the call id of ``error``, and the hops of its causes."""
     return error_for_status(error.status, str(message), call_id=error.call_id, hops=_hops_behind(error))
+
+
+class BatchError(Exception):
+    """A batch has failed with an error that may only be true for one of its calls. Callers get ``Internal``."""
+
+
+def for_all_callers(error: StatusError, method: str) -> Exception:
+    """Return what the calls of a batch fail with, in place of an error that may be about the input of one of them."""
+    if error.status not in _TRUE_FOR_ALL:
+        name = type(error).__name__
+        return BatchError(f"a whole batch of {method} has failed with {name}; return it in the list instead")
+    log.info("a batch of %s has failed: %r", method, error, extra={"method": method})
+    shared = error_for_status(error.status, f"the batch of {method} has failed; the node logs the reason at level INFO")
+    shared.is_passed_on = error.never_ran or error.is_local or error.is_passed_on  # as in `answer_to`
+    return shared
 
 
 def undeclared(error: BaseException, method: str, call_id: str) -> Internal:

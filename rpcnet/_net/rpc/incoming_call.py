@@ -133,6 +133,8 @@ class IncomingCall:
     """An error from rpcnet or a worker process, not from a handler here. If it ends the call, it is sent unchanged."""
     failed_in: Context | None = None
     """The context variables at the time of the call's first error, for logging that error later."""
+    has_error_of_batch: bool = False
+    """Whether the call has failed together with other calls, so that the error may be about another caller's input."""
     code: int = 0
     """The digest of the application's code in the worker process that has returned the result; otherwise 0."""
     trace_id: int = 0

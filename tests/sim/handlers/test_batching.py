@@ -451,6 +451,38 @@ def test_an_error_that_a_batch_raises_tells_no_caller_about_another_input(error,
     caplog.clear()
 
 
+@pytest.mark.parametrize("kind", ["hook", "middleware"])
+@pytest.mark.parametrize(
+    ("status", "expected"), [(rpcnet.NotFound, rpcnet.Internal), (rpcnet.Unavailable, rpcnet.Unavailable)]
+)
+def test_middleware_that_translates_the_error_of_a_batch_leaks_no_input(kind, status, expected, caplog):
+    @rpcnet.hook
+    def hook(call):
+        try:
+            yield
+        except KeyError as error:
+            raise status(str(error)) from None
+
+    async def middleware(call, proceed):
+        try:
+            return await proceed()
+        except KeyError as error:
+            raise status(str(error)) from None
+
+    async def scenario(cluster):
+        service = raising(KeyError("secret"), "async")
+        async with serving(cluster, service, [hook if kind == "hook" else middleware]) as (_, stub):
+            _, *shared = await outcomes(stub, range(3))
+            assert [type(answer) for answer in shared] == [expected] * 2
+            assert "secret" not in str(shared)
+            [alone] = await outcomes(stub, [2])
+            assert type(alone) is status
+            assert "secret" in alone.message
+
+    run(scenario)
+    caplog.clear()
+
+
 @pytest.mark.parametrize(("loads", "expected"), [("model", rpcnet.NotFound), ("user", rpcnet.Internal)])
 def test_a_failed_load_reaches_the_callers_of_a_batch_only_if_it_is_about_their_key(loads, expected, caplog):
     @rpcnet.service
