@@ -520,6 +520,7 @@ class PartitionMachine:
         earlier_verdict = self._deferred.pop(node.id, None)
         if earlier_verdict is not None and not node.is_usable and node.id in voters.suspected:
             voters.apply(earlier_verdict, now, keeps_forgotten=self._is_held_back)  # This event builds on the verdict.
+            self._hold_back()  # If the event reaps the voter, the voter must keep its vote.
         if not isinstance(event, NodeFailed) or node.id not in voters.boots or node.id in voters.lost:
             return event
         strategy = self._config.strategy

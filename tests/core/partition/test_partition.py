@@ -259,6 +259,14 @@ def test_no_news_about_a_failed_voter_prolongs_its_time_to_refute(news: str) -> 
     assert node.machine.snapshot().is_held_back
 
 
+def test_a_voter_that_is_reaped_during_its_time_to_refute_keeps_its_vote() -> None:
+    node = watcher("b", "a")
+    node.fails("a")
+    node.reaps("a")
+    node.passes(600)
+    assert not node.writable
+
+
 def test_a_deferred_verdict_ends_with_the_confirmed_death_of_its_voter() -> None:
     node = watcher("b", "a")
     node.fails("a")
