@@ -397,7 +397,7 @@ class ServerAssembly:
             lifetimes = await self._prepare_services()
             self.lifetimes = lifetimes
             async with (
-                lifetimes.entered(on_crash, exit_timeout=self._exit_timeout, meanwhile=self._answer_while_starting),
+                lifetimes.entered(on_crash, self._exit_timeout, self._answer_while_starting, self._fail_late_calls),
                 trio.open_nursery() as nursery,
             ):
                 self._start_access_log()
@@ -558,10 +558,19 @@ class ServerAssembly:
         """Return the seconds that the service objects have for leaving."""
         if self.is_killed:
             return 0.0
-        if self.waits_for_services:
-            return math.inf
+        return math.inf if self.waits_for_services else self._usual_exit_timeout()
+
+    def _usual_exit_timeout(self) -> float:
         used_by_calls = self._drain_seconds or 0.0
         return max(self.config.drain_timeout - used_by_calls, CLEANUP_TIMEOUT)
+
+    async def _fail_late_calls(self) -> None:
+        """Fail the calls through this stopped server, once its services have had their usual time for leaving.
+
+        An exit without a time limit would otherwise wait forever for a background task that makes such a call.
+        """
+        await trio.sleep(self._usual_exit_timeout())
+        self.endpoint.fail_calls()
 
     async def _supervise(
         self,

@@ -113,7 +113,7 @@ class Entry:
     changed: trio.Event = attrs.field(factory=trio.Event)
     """Wakes the task of the value, when the value has become unused or is to be closed."""
     scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
-    """Cancels the load if the node stops."""
+    """Cancels the load if the node stops, or the task of a value that is given up."""
     abandoned: object = None
     """The context manager of a loading method that is a generator. A thread that has outlived its node may still use
     the value, and this reference keeps the garbage collector from closing the generator meanwhile."""

@@ -44,6 +44,8 @@ The rules of this file:
 * Any thread may begin and end a use, under the lock. Everything else happens in the thread of Trio.
 * Values can be used while their service is being entered and left. But the unused values are closed before the service
   is left, because they may need what the service has opened.
+* Closing a value may take any time, but waiting for an abandoned handler must not. So once the services have been left,
+  a value that such a handler still uses is *given up*: its task is cancelled.
 """
 
 from __future__ import annotations
@@ -65,6 +67,7 @@ from rpcnet._services.loaded import Cache, LoadedStatistics, Loader, exclusive_m
 from rpcnet._util.app_context import app_context
 from rpcnet._util.context import inherited_deadline, own_node, served_call
 from rpcnet._util.error_copies import copy_of_error
+from rpcnet._util.lost_work import note_lost_work
 from rpcnet._util.threads import (
     Portal,
     check_thread,
@@ -394,6 +397,17 @@ class ValueCache:
                     entry.scope.cancel("the node stops")
         self._review()
 
+    def used_by_calls(self) -> list[Entry]:
+        """Return the open values that calls use, directly or through holders."""
+        with self._lock:
+            entries = [entry for entry in self._placed.values() if entry.is_open]
+            return [entry for entry in entries if any(use.call is not None for use in entry.active_uses())]
+
+    @property
+    def closes_values(self) -> bool:
+        """Whether the loading method has code that closes a value."""
+        return self._loader.is_generator
+
     @property
     def has_unused(self) -> bool:
         """Whether a value that is not in use has a place."""
@@ -666,6 +680,7 @@ class LoadedValues:
                     failure = error
                 finally:
                     self._stop()
+                await self._give_up_used_values()
         finally:
             for identity in self._by_object:
                 del served_caches[identity][node]
@@ -673,6 +688,19 @@ class LoadedValues:
                     del served_caches[identity]
         if failure is not None:
             raise failure
+
+    async def _give_up_used_values(self) -> None:
+        """Stop waiting for the handlers that have outlived the services. A checkpoint only if it waits."""
+        closing = [cache for cache in self.caches if cache.closes_values]
+        with trio.move_on_after(CLEANUP_TIMEOUT):
+            while any(cache.used_by_calls() for cache in closing):
+                await self._changes.park()
+        for cache in self.caches:
+            for entry in cache.used_by_calls():
+                if cache.closes_values:
+                    log.error("a value of %s is not closed, because an abandoned handler still uses it", cache.name)
+                    note_lost_work()
+                entry.scope.cancel("the node stops")
 
     @asynccontextmanager
     async def closing_unused(self) -> AsyncGenerator[None, None]:

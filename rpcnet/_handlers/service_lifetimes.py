@@ -20,6 +20,7 @@ The rules of this file:
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -153,6 +154,7 @@ class ServiceLifetimes:
         on_crash: Callable[[Exception], None],
         exit_timeout: Callable[[], float],
         meanwhile: Callable[[], Awaitable[None]],
+        beside_unlimited_exit: Callable[[], Awaitable[None]] = trio.sleep_forever,
     ) -> AsyncGenerator[None, None]:
         """Enter all services for the duration of a block. Not a checkpoint if there is nothing to enter.
 
@@ -161,6 +163,7 @@ class ServiceLifetimes:
             exit_timeout: called at the end of the block; returns the seconds that the services have for leaving.
             meanwhile: runs while the services are being entered, and is then cancelled. A server uses it to answer
                 health checks.
+            beside_unlimited_exit: runs while the services are being left without a time limit, and is then cancelled.
 
         Raises:
             Exception: a service failed while it was being entered. The services before it have been left.
@@ -173,10 +176,7 @@ class ServiceLifetimes:
             nursery.start_soon(self._hold_open, on_crash, exit_timeout)
             try:
                 # Phase 1: wait while the holder enters the managers.
-                async with trio.open_nursery() as beside:
-                    beside.start_soon(meanwhile)
-                    await self._settled.wait()
-                    beside.cancel_scope.cancel()
+                await _wait_beside(self._settled, meanwhile)
                 # Phase 2: run the block.
                 if self._has_entered_all:
                     yield
@@ -189,7 +189,7 @@ class ServiceLifetimes:
                 self._entering.cancel(reason="the start was cancelled")
             with trio.CancelScope(shield=True):
                 await self._settled.wait()  # The timeout for leaving only begins when entering has ended.
-                await self._wait_until_left(exit_timeout())
+                await self._wait_until_left(exit_timeout(), beside_unlimited_exit)
             # Without this shield, the end of the nursery could raise `Cancelled` in place of the errors below.
             nursery.cancel_scope.shield = True
 
@@ -200,8 +200,10 @@ class ServiceLifetimes:
         if not self._has_entered_all:
             raise self._replaced_error()
 
-    async def _wait_until_left(self, exit_timeout: float) -> None:
+    async def _wait_until_left(self, exit_timeout: float, beside_unlimited_exit: Callable[[], Awaitable[None]]) -> None:
         """Wait until the holder has left all managers. After the timeout, force the holder to end."""
+        if exit_timeout == math.inf:
+            await _wait_beside(self._left, beside_unlimited_exit)
         with trio.move_on_after(exit_timeout):
             await self._left.wait()
         if not self._left.is_set() and self._holder is not None:
@@ -334,6 +336,14 @@ class ServiceLifetimes:
         if on_crash is not None:
             log.error("a service object has failed", exc_info=failure)
             on_crash(_as_exception(failure))
+
+
+async def _wait_beside(event: trio.Event, meanwhile: Callable[[], Awaitable[None]]) -> None:
+    """Wait for an event, and run a function until then."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(meanwhile)
+        await event.wait()
+        nursery.cancel_scope.cancel()
 
 
 def _lifetime(service: object, table: HandlerTable) -> AbstractAsyncContextManager[Any] | None:

@@ -127,6 +127,11 @@ async def serve(
                 try:
                     await serving.run()
                     serving.notify_stopped()
+                except Exception as error:
+                    if not serving.was_told_to_leave:
+                        raise
+                    _report_failure(error)  # For example, the exit of a service has raised.
+                    return _LEFT_WITH_LOSS
                 finally:
                     await output.finish()
     serving.signal_exit.raise_if_requested(has_failed=serving.exit_code != 0)
@@ -180,7 +185,7 @@ class _Serving:
     """False while calls are being drained, and afterwards if some of them did not finish in time."""
     _wants_restart: bool = attrs.field(default=False, init=False)
     """Whether the node stops in order to choose its address again."""
-    _was_told_to_leave: bool = attrs.field(default=False, init=False)
+    was_told_to_leave: bool = attrs.field(default=False, init=False)
     _has_lost_work: Callable[[], bool] = attrs.field(factory=watch_lost_work, init=False)
 
     @property
@@ -192,7 +197,7 @@ class _Serving:
             return 1
         if self._is_drained and not self._has_lost_work():
             return 0
-        return _LEFT_WITH_LOSS if self._was_told_to_leave else 1
+        return _LEFT_WITH_LOSS if self.was_told_to_leave else 1
 
     async def listen(self, signals: AsyncIterator[int] | None) -> None:
         """Wait for the first signal, and then request the stop. Return immediately if all signals are ignored."""
@@ -263,7 +268,7 @@ class _Serving:
                     self._start_exit_limit_after_leaving(node)
                     self._wait_for_services()
                     if not self._stop_requested.is_set():
-                        self._was_told_to_leave = True
+                        self.was_told_to_leave = True
                         exit_limit.cut_off_code = _LEFT_WITH_LOSS
                     # The node has drained before it left. Draining again only waits for calls that have arrived since,
                     # such as those of callers that are asking for its state.

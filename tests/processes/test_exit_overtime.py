@@ -251,3 +251,99 @@ async def test_a_node_that_was_told_to_leave_has_its_own_code_for_lost_work(loss
             with suppress(rpcnet.Unavailable):
                 await connection.stub(Shop).work()
         assert await process.wait() == 3
+
+
+async def test_a_node_that_was_told_to_leave_has_that_code_if_its_exit_fails(tmp_path):
+    source = LEAVES.replace("LOSS", "pass") + "    def __enter__(self): ...\n    def __exit__(self, *_): 1 / 0"
+    async with serving("Shop", tmp_path, source=source) as (process, output):
+        async with connected(process, output) as connection:
+            with suppress(rpcnet.Unavailable):
+                await connection.stub(Shop).work()
+        assert await process.wait() == 3
+        assert "ZeroDivisionError" in output()
+
+
+HOLDS_A_VALUE = """
+import rpcnet._handlers.loaded_values
+
+rpcnet._handlers.loaded_values.CLEANUP_TIMEOUT = 0.2
+rpcnet._processes.exit_limit._THREAD_SECONDS = 17
+atexit.register(print, "the exit handlers run", flush=True)
+
+@rpcnet.service
+class Shop:
+    @rpcnet.loaded(OPTIONS)
+    def model(self, name: str):
+        KEYWORD [name]
+
+    @rpcnet.rpc(key="name")
+    def work(self, name: str = "tiny") -> int:
+        with self.model(name):
+            print("working", flush=True)
+            forever()
+"""
+
+
+@pytest.mark.parametrize(
+    ("keyword", "loaded", "options"),
+    [("return", "", ()), ("yield", "", ()), ("yield", "", ("--workers=1",)), ("return", "exclusive=True", ())],
+)
+async def test_a_stuck_handler_that_uses_a_loaded_value_does_not_prevent_the_exit(keyword, loaded, options, tmp_path):
+    async def call(connection):
+        with pytest.raises(rpcnet.Unavailable):
+            await connection.stub(Shop).work()
+
+    source = HOLDS_A_VALUE.replace("KEYWORD", keyword).replace("OPTIONS", loaded)
+    async with serving("Shop", tmp_path, *options, source=source) as (process, output):
+        async with connected(process, output) as connection, trio.open_nursery() as nursery:
+            nursery.start_soon(call, connection)
+            await until(lambda: "working" in output())
+            process.terminate()
+        with trio.fail_after(60):
+            assert await process.wait() == 1
+        assert ("a value of Shop.model is not closed" in output()) == (keyword == "yield")
+        assert "the exit handlers run" in output()
+
+
+CALLS_IN_THE_BACKGROUND = """
+import rpcnet._assembly.server
+import rpcnet.ext.asyncio
+
+rpcnet._assembly.server.CLEANUP_TIMEOUT = 0.2
+rpcnet._processes.exit_limit._THREAD_SECONDS = 17
+
+@rpcnet.service(asyncio=True)
+class Shop:
+    @rpcnet.rpc
+    async def work(self) -> int:
+        self.tasks.create_task(self.send_receipt(rpcnet.ext.asyncio.current_node().stub(Shop)))
+        return 0
+
+    @rpcnet.rpc
+    async def mail(self) -> None: ...
+
+    async def send_receipt(self, stub):
+        await self.is_exiting.wait()
+        try:
+            await stub.mail()
+        except (rpcnet.Unavailable, rpcnet.NoWorkers):
+            audit.write(", kept for later")
+
+    async def __aenter__(self):
+        self.is_exiting = asyncio.Event()
+        self.tasks = await asyncio.TaskGroup().__aenter__()
+
+    async def __aexit__(self, *error):
+        self.is_exiting.set()
+        await self.tasks.__aexit__(*error)
+"""
+
+
+async def test_an_exit_does_not_wait_forever_for_a_task_that_calls_through_the_stopped_node(tmp_path):
+    async with serving("Shop", tmp_path, source=CALLS_IN_THE_BACKGROUND) as (process, output):
+        async with connected(process, output) as connection:
+            await connection.stub(Shop).work()
+        process.terminate()
+        with trio.fail_after(60):
+            assert await process.wait() == 0
+    assert (tmp_path / "audit.txt").read_text("utf-8") == "started, kept for later, ended"
