@@ -19,6 +19,7 @@ import yaml
 
 from _pki import Files, root
 from rpcnet._core.partition.partition import stable_time
+from rpcnet.cli._serving import _LEFT_WITH_LOSS
 from rpcnet.cli.app import app
 from rpcnet.config import NodeConfig
 from rpcnet.ext.prometheus._metrics import COMMON, NODE
@@ -113,6 +114,10 @@ def test_systemd_waits_as_long_for_a_start_as_kubernetes() -> None:
 
 def test_systemd_leaves_the_workers_to_the_node_and_never_gives_up() -> None:
     assert (UNIT["KillMode"], UNIT["OOMPolicy"], UNIT["StartLimitIntervalSec"]) == ("mixed", "continue", "0")
+
+
+def test_systemd_does_not_undo_a_leave() -> None:
+    assert (UNIT["Restart"], UNIT["RestartPreventExitStatus"]) == ("on-failure", str(_LEFT_WITH_LOSS))
 
 
 @pytest.mark.parametrize("name", ["rpcnet.service", "rpcnet@.service"])
