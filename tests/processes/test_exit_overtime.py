@@ -312,21 +312,25 @@ import rpcnet.ext.asyncio
 rpcnet._assembly.server.CLEANUP_TIMEOUT = 0.2
 rpcnet._processes.exit_limit._THREAD_SECONDS = 17
 
+@rpcnet.service
+class Post:
+    @rpcnet.rpc
+    async def mail(self) -> None: ...
+
 @rpcnet.service(asyncio=True)
 class Shop:
     @rpcnet.rpc
     async def work(self) -> int:
-        self.tasks.create_task(self.send_receipt(rpcnet.ext.asyncio.current_node().stub(Shop)))
+        stub = rpcnet.ext.asyncio.current_node().stub(Post, wait_for_worker=60)
+        await stub.mail()
+        self.tasks.create_task(self.send_receipt(stub))
         return 0
-
-    @rpcnet.rpc
-    async def mail(self) -> None: ...
 
     async def send_receipt(self, stub):
         await self.is_exiting.wait()
         try:
             await stub.mail()
-        except (rpcnet.Unavailable, rpcnet.NoWorkers):
+        except rpcnet.Unavailable:
             audit.write(", kept for later")
 
     async def __aenter__(self):
@@ -339,11 +343,19 @@ class Shop:
 """
 
 
+@rpcnet.service
+class Post:
+    @rpcnet.rpc
+    async def mail(self) -> None: ...
+
+
 async def test_an_exit_does_not_wait_forever_for_a_task_that_calls_through_the_stopped_node(tmp_path):
     async with serving("Shop", tmp_path, source=CALLS_IN_THE_BACKGROUND) as (process, output):
-        async with connected(process, output) as connection:
-            await connection.stub(Shop).work()
-        process.terminate()
-        with trio.fail_after(60):
-            assert await process.wait() == 0
+        await until(lambda: "ready:" in output())
+        seed = output().partition("--seed ")[2].split()[0]
+        async with rpcnet.Node("post", seeds=[seed], services=[Post()]) as post:
+            await post.stub(Shop, wait_for_worker=60).work()
+            process.terminate()
+            with trio.fail_after(60):
+                assert await process.wait() == 0
     assert (tmp_path / "audit.txt").read_text("utf-8") == "started, kept for later, ended"
