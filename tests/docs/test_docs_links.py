@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from pathlib import Path
 
@@ -22,6 +23,18 @@ def anchors_of(document: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", title).lower().replace(" ", "-") for title in titles}
 
 
+def api_pages() -> set[Path]:
+    """Return the pages that the site generates from docstrings. The build of the site checks links to their names."""
+    hooks = ast.parse((ROOT / "docs" / "_site" / "hooks.py").read_text(encoding="utf-8"))
+    assignments = (statement for statement in hooks.body if isinstance(statement, ast.Assign))
+    (core,) = (ast.literal_eval(each.value) for each in assignments if ast.unparse(each.targets[0]) == "API")
+    extensions = (f"ext.{path.stem}" for path in (ROOT / "rpcnet" / "ext").glob("[a-z]*"))
+    return {ROOT / "docs" / "api" / f"{name}.md" for name in (*core, "testing", *extensions)}
+
+
+API_PAGES = api_pages()
+
+
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda document: str(document.relative_to(ROOT)))
 def test_every_link_leads_somewhere(document: Path) -> None:
     for link in re.findall(r"\]\(([^)\s]+)\)", prose_of(document)):
@@ -29,6 +42,8 @@ def test_every_link_leads_somewhere(document: Path) -> None:
             continue
         where, _, anchor = link.partition("#")
         target = document.parent / where if where else document
+        if target.resolve() in API_PAGES:
+            continue
         assert target.exists(), link
         assert not anchor or anchor in anchors_of(target), link
 
