@@ -27,7 +27,8 @@ def api_pages() -> set[Path]:
     """Return the pages that the site generates from docstrings. The build of the site checks links to their names."""
     hooks = ast.parse((ROOT / "docs" / "_site" / "hooks.py").read_text(encoding="utf-8"))
     assignments = (statement for statement in hooks.body if isinstance(statement, ast.Assign))
-    (core,) = (ast.literal_eval(each.value) for each in assignments if ast.unparse(each.targets[0]) == "API")
+    (table,) = (each.value for each in assignments if ast.unparse(each.targets[0]) == "API")
+    core = (key.value for key in table.keys)
     extensions = (f"ext.{path.stem}" for path in (ROOT / "rpcnet" / "ext").glob("[a-z]*"))
     return {ROOT / "docs" / "api" / f"{name}.md" for name in (*core, "testing", *extensions)}
 
