@@ -110,7 +110,10 @@ def launch(stack, directory, package, *arguments):
 
 
 async def ready(popen):
-    assert json.loads(await trio.to_thread.run_sync(line_of, popen.stdout, abandon_on_cancel=True))["address"]
+    event = "starting"  # A slow start prints that first.
+    while event == "starting":
+        event = json.loads(await trio.to_thread.run_sync(line_of, popen.stdout, abandon_on_cancel=True))["event"]
+    assert event == "ready"
 
 
 async def test_no_call_fails_while_each_node_is_replaced(tmp_path):
