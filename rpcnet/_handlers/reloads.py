@@ -45,7 +45,8 @@ class Reloads:
             self._warned_at = now
             log.warning(
                 "%s has loaded the same value %d times, because more than max_items=%d keys reach this process and "
-                "evict each other; raise max_items, add worker processes, or assign the keys to nodes with tags",
+                "evict each other; raise max_items, add worker processes, or assign the keys to nodes with tags. A key "
+                "only moves to a worker process with room if the calling method declares key= and spill_over=",
                 self._name,
                 count,
                 self._max_items,
