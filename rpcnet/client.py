@@ -44,7 +44,7 @@ from ._util.blocks import Block
 from ._util.checks import policy_or_none
 from ._util.threads import check_run
 from .config import RpcConfig
-from .errors import RpcNetError
+from .errors import NoWorkers, RpcNetError
 from .events import ClusterEvent, NodeInfo
 from .selectors import Selector
 from .service import definition_of
@@ -384,6 +384,7 @@ class ClusterClient:
 
         Raises:
             ConfigError: an argument is wrong, or the method has a stream.
+            NoWorkers: this client knows of no worker, and reaches no node that could tell it of one.
         """
         check_run(self._caller.thread)
         selector = Selector.parse(where)
@@ -402,5 +403,11 @@ class ClusterClient:
 
         call_node = node_caller(self._host.endpoint, target, call, processes)
         service_name, _ = target.name
-        nodes = self._host.registry.snapshot().all_workers(service_name, target.where)
+        members = self._host.registry.snapshot()
+        nodes = members.all_workers(service_name, target.where)
+        if not nodes and (not members.nodes or self._host.unreachable_for()):
+            # An empty result would claim that nobody serves the service.
+            raise NoWorkers(
+                f"cannot call {target.full_name} on all workers: this client reaches no node of its cluster"
+            )
         return await call_each(nodes, call_node, method=target.full_name, within=within, concurrency=concurrency)

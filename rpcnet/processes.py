@@ -139,6 +139,8 @@ class ProcessPool:
         """The name of the application."""
         self.workers: int = count
         """The number of processes."""
+        self._simulated_workers = 2 if workers == "auto" else count
+        """The number that a simulated node announces, which must not depend on the machine."""
         self.kill_after: float = kill_after
         """Seconds for which a cancelled handler may keep running."""
         self.max_calls: int | None = max_calls

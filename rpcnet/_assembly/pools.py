@@ -89,7 +89,7 @@ class ProcessPools:
             except ApplicationFailure as failure:
                 raise NodeCrashed(f"{pool.app} has failed:\n{failure}") from failure.__cause__
             for service in services:
-                self._table.add(service, middleware)
+                self._table.add(service, middleware, pool_size=pool._simulated_workers)  # noqa: SLF001
             loaded += services
         self._on_complete()
         return loaded

@@ -22,6 +22,7 @@ from typing import Any
 import trio
 
 from rpcnet._net.endpoint import Endpoint
+from rpcnet._net.environment import is_simulated
 from rpcnet._util.checks import is_number
 from rpcnet._util.tracebacks import as_result
 from rpcnet.errors import ConfigError, DeadlineExceeded, RpcNetError, StatusError
@@ -54,6 +55,8 @@ def node_caller(
             return await call(pinned)
         if processes is None:
             return await call(pinned.changed(process=ProcessChoice(index=0, n_processes=1)))
+        if is_simulated():  # The handlers of a simulated pool run in their node, so one call reaches all their state.
+            return [await call(pinned)]
         session = await endpoint.connect(node.address, node.name)
         method = session.methods.get(target.name)
         return await _call_processes(pinned, call, 1 if method is None else method.n_processes)

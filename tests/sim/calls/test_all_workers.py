@@ -7,6 +7,7 @@ from typing import Any, cast
 import attrs
 import pytest
 import trio
+from _followers import follow, until
 from _workshop import WIRE, Shop, Workshop, simulate
 
 import rpcnet
@@ -165,5 +166,44 @@ def test_a_node_without_worker_processes_counts_as_one_process() -> None:
         assert by_name(await client.call_all_workers(Shard.search, processes="all")) == {"n0": [1]}
         with pytest.raises(rpcnet.ConfigError, match="processes = 2: must be 'one' or 'all'"):
             await cast("Any", client).call_all_workers(Shard.search, processes=2)
+
+    run(scenario)
+
+
+def test_a_client_that_knows_no_cluster_does_not_report_that_nobody_serves() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        async with rpcnet.connect_cluster(["10.9.9.9:7946"], security=cluster.security, join="background") as client:
+            with pytest.raises(rpcnet.NoWorkers, match="this client reaches no node of its cluster"):
+                await client.call_all_workers(Shard.search)
+        (member,) = await cluster.start(1)
+        async with follow(cluster, member) as client:
+            assert await client.call_all_workers(Shard.search) == {}
+            await cluster.stop(member)
+            await until(lambda: client._host.unreachable_for() > 0, within=60)
+            with pytest.raises(rpcnet.NoWorkers, match="this client reaches no node of its cluster"):
+                await client.call_all_workers(Shard.search)
+
+    run(scenario)
+
+
+@rpcnet.service
+class Buffer:
+    @rpcnet.periodic(every=1, on="each")
+    async def flush(self) -> None: ...
+
+
+@pytest.mark.parametrize("workers", [2, "auto"])
+def test_a_simulated_pool_needs_the_same_choices_as_a_real_one(workers: Any) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        (member,) = await cluster.start(1, services=lambda _: [rpcnet.ProcessPool(Shard, workers=workers)])
+        client = member.node.client
+        refusal = by_name(await client.call_all_workers(Shard.search))["n0"]
+        assert isinstance(refusal, rpcnet.FailedPrecondition)
+        assert by_name(await client.call_all_workers(Shard.search, processes="one")) == {"n0": 1}
+        assert by_name(await client.call_all_workers(Shard.search, processes="all")) == {"n0": [1]}
+        await cluster.start(1, services=lambda _: [rpcnet.ProcessPool(Buffer, workers=1)])
+        with pytest.raises(rpcnet.ConfigError, match=r"Buffer.flush: .* Add processes='all'"):
+            async with rpcnet.Server([rpcnet.ProcessPool(Buffer, workers=workers)]):
+                pass
 
     run(scenario)
