@@ -93,7 +93,6 @@ nav:
           - reference/relay.md
           - protocol.md
       - Clusters:
-          - reference/deployment.md
           - reference/security.md
           - reference/membership.md
           - reference/failures.md

@@ -1,4 +1,4 @@
-# An authority, and one certificate for all members. It needs cert-manager; see docs/reference/deployment.md.
+# An authority, and one certificate for all members. It needs cert-manager; see README.md.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
