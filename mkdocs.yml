@@ -83,7 +83,6 @@ nav:
           - reference/nursery.md
           - reference/asyncio.md
           - reference/blocking.md
-          - reference/connections.md
           - reference/testing.md
           - reference/balancing.md
           - reference/scheduling.md

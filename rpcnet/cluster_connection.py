@@ -83,6 +83,7 @@ def connect_cluster(
             the same address family, IPv4 or IPv6, which is detected while entering. Alternatively, the list may consist
             only of relays: ``"ws://host:port"`` or ``"wss://host"``.
         join: with ``"background"``, entering succeeds without a seed. Calls raise ``NoWorkers`` until a seed answers.
+            Such a client uses IPv4, unless its seeds had only IPv6 addresses when it was opened.
         name: the name in the client's certificate; default ``"client-<6 random letters>"`` or, with
             :meth:`Security.files`, the one in the given certificate.
         security: the credentials and what is verified; default :meth:`Security.default`.

@@ -15,6 +15,8 @@ The rules of this file:
 * Earlier handshakes continue, because the network may just be slow.
 * No rival starts while a server is answering.
 * All races share one timer, so a dial whose first address answers in time wakes no task.
+
+The head start is a second, or half a second between IPv4 and IPv6 (``client_ports.py``).
 """
 
 from __future__ import annotations

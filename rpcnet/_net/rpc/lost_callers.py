@@ -29,6 +29,16 @@ Datagrams to a lost host of the same subnet wait for ARP, and occupy the send bu
 probes are limited, and a caller without a report gets no ping, because QUIC would retransmit the ping.
 
 Nothing here runs for each call, and nothing has a timer: the task that measures the load calls ``check``.
+
+The method has these limits:
+
+* A slow stream from the server can double the time, because its first value after the caller's death restarts the wait.
+* Linux sends about one report per second to another host (``net.ipv4.icmp_ratelimit``). If many callers on one host die
+  together, each additional caller takes about two seconds longer to notice. The same limit delays a client's reports
+  about a dead server by up to 10 seconds, if its host has many connections to that server. To prevent that, share one
+  client, or lower the setting on the server's host.
+* A forked child of a Trio or asyncio caller keeps the port open. If the parent dies first, it is only silent.
+* A caller behind a relay is only silent too, because its port is also closed while it runs without a tunnel.
 """
 
 from __future__ import annotations

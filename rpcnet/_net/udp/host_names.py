@@ -18,6 +18,19 @@ The rules of this file:
 * A lookup of a known name repeats a query that has failed temporarily, after a pause that a new connection ends.
 * A port can send only to its own address family, so it uses only a name's addresses of that family. If a
   name had such addresses, an answer without any is a temporary failure: only one of two queries may have succeeded.
+
+A new connection waits up to six seconds for DNS before it uses the last known addresses. The exceptions are:
+
+* A name that has never resolved gets 40 seconds, but a ``connect_timeout`` below the default includes the lookup. If
+  the name belongs to a member, calls that can go to other members do so meanwhile.
+* With a ``connect_timeout`` above six seconds, a lookup that is only slow or silent gets all of that time. With a
+  ``connect_timeout`` below the default, the wait ends after that time, but a slow lookup still gets a second.
+* If the call has a deadline, the wait ends a second before it, but a slow lookup still gets a second. Once a query has
+  failed, as with SERVFAIL, DNS gets at most half of the call's remaining time.
+* The wait lasts a second at most for a member or a relay, and after an earlier wait in vain, until DNS answers again.
+
+A failing search domain counts as an outage, and not as a missing name. Lookups by the system's resolver have 40 threads
+of their own, so ``trio.to_thread`` does not delay them. If Trio has a custom resolver, rpcnet uses that resolver.
 """
 
 from __future__ import annotations
