@@ -92,7 +92,6 @@ nav:
           - reference/relay.md
           - protocol.md
       - Clusters:
-          - reference/security.md
           - reference/membership.md
           - reference/failures.md
           - reference/operations.md

@@ -153,10 +153,15 @@ class Security(ABC):
         Keys may be Ed25519, ECDSA with P-256 or P-384, or RSA with at least 2048 bits.
 
         With ``rpcnet://<cluster>/<prefix>*``, replicas can share the certificate: each may have any name that begins
-        with the prefix, and by default gets a random one.
+        with the prefix, and by default gets a random one. The prefix cannot be empty, and a literal ``*`` in a name is
+        written as ``%2A``. Wildcard and ordinary certificates work together in one cluster.
 
-        The files are checked when a connection is opened, at most once a second. Changes apply to new connections; open
-        ones continue. If a changed file cannot be used, that is logged and the previous content stays in force.
+        Files with keys may belong to root. So a process can read them from a Kubernetes Secret with ``defaultMode:
+        0440`` and ``fsGroup``, or from systemd with ``LoadCredential=``.
+
+        The files are checked when a connection is opened, at most once a second, and by nodes and servers also every
+        ten seconds. Changes apply to new connections; open ones continue. If a changed file cannot be used, that is
+        logged and the previous content stays in force.
 
         A node checks its gossip keys more often. If they have changed, they replace its key ring, as if they had been
         changed with ``node.keys``: the newest change wins, whichever way it came, and spreads to the other nodes. So
