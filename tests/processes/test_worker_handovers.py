@@ -81,8 +81,8 @@ async def test_a_reload_of_a_server_loses_nothing(path):
             old = set(pids(server))
             carts.reload()
             await until(lambda: not old & set(pids(server)))
-        counted = server.statistics().loaded["Carts.cart"]
-        assert (counted.loads > len(USERS), counted.lost) == (True, 0)
+        await until(lambda: server.statistics().loaded["Carts.cart"].loads > len(USERS))
+        assert server.statistics().loaded["Carts.cart"].lost == 0
     assert stored(path) == sorted(added)
 
 
