@@ -92,7 +92,6 @@ nav:
           - reference/relay.md
           - protocol.md
       - Clusters:
-          - reference/membership.md
           - reference/failures.md
           - reference/operations.md
           - reference/upgrades.md

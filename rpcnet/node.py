@@ -108,7 +108,7 @@ class Node(AsyncOnly):
             the extra ``dashboard``. If other machines can reach it, ``RPCNET_DASHBOARD_TOKEN`` must be set.
         snapshot: the path of a small file that stores the known nodes and the boot id. With it, a restarted node finds
             its cluster without seeds, and is recognized as restarted even if the clock was set back. Requires ``name``.
-            A missing or damaged file is logged and replaced.
+            A missing or damaged file is logged and replaced. Another node's file is left unchanged.
 
     Raises:
         ConfigError: an argument is wrong, or the port is taken; the message names it.

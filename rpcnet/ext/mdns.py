@@ -124,7 +124,8 @@ class LocalNetwork:
     Args:
         cluster: the name of the cluster, since several may share a network.
         announce: the address of this process's own node, so that others find it. A node that finds only itself founds
-            the cluster. None for clients, which need not be found.
+            the cluster. None for clients, which need not be found. A link-local address includes this machine's name
+            for the interface, as in ``[fe80::1%eth0]:7946``.
         interfaces: the IP addresses of the interfaces to use; empty for all.
 
     Raises:

@@ -12,7 +12,7 @@ from _examples import ROOT, tables_of
 import rpcnet
 from rpcnet import events
 
-PAGE = ROOT / "docs" / "reference" / "membership.md"
+PAGE = ROOT / "docs" / "membership.md"
 PROFILES = (rpcnet.NodeConfig.local(), rpcnet.NodeConfig.lan(), rpcnet.NodeConfig.wan())
 UNTABLED = {"ClusterEvent", "NodeEvent"}
 """Base classes."""
@@ -40,7 +40,7 @@ def settings(config: rpcnet.NodeConfig) -> dict[str, object]:
 
 
 def test_the_profiles_differ_in_what_is_listed_and_nothing_else() -> None:
-    rows = [(code(name)[0], cells) for name, *cells in tables_of(PAGE, "Profiles") if name]
+    rows = [(code(name)[0], cells) for name, *cells in tables_of(PAGE, "Choosing a profile") if name]
     for name, cells in rows:
         assert [float(cell) for cell in cells] == [settings(profile)[name] for profile in PROFILES], name
     local, lan, wan = (settings(profile) for profile in PROFILES)

@@ -8,6 +8,8 @@ The rules of this file:
 * A string is checked as soon as it is given, and the error names the setting, the string and the rule.
 * A seed returns its current addresses each time it is asked, or raises an error. The caller limits its time and the
   number of addresses (:mod:`rpcnet._net.seeds.seeds`).
+* A DNS name gets the machine's search domains, unless it ends with a dot. SRV records are used by priority and weight.
+* In a file, lines or commas separate the addresses, and ``#`` starts a comment.
 * A file that cannot be read counts as empty, because it may be about to be written. The problem is logged only when it
   is new.
 """
