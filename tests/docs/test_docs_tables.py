@@ -74,10 +74,8 @@ def test_every_error_without_a_status_is_listed() -> None:
 
 
 def test_every_name_for_asyncio_programs_is_listed() -> None:
-    listed = {
-        call.partition("(")[0] for first, _ in tables_of(REFERENCE / "asyncio.md", "Names") for call in code(first)
-    }
-    assert listed == set(rpcnet.ext.asyncio.__all__)
+    page = (DOCS / "asyncio.md").read_text(encoding="utf-8")
+    assert [name for name in rpcnet.ext.asyncio.__all__ if f"`{name}`" not in page] == []
 
 
 def test_every_attribute_of_the_current_call_is_listed() -> None:

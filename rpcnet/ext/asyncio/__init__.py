@@ -14,6 +14,23 @@ awaited from asyncio:
 
 While one of these context managers is open, Trio runs in the same thread, as a guest of the asyncio loop. Cancellation,
 errors and context variables pass between the two.
+
+A few rules apply to rarer programs:
+
+* A task that is cancelled during a call continues immediately. If the response arrives at that moment, it is lost.
+* A stream fails if the timeout of its stub expires, or if the iterator of its requests raises. The task inside the
+  stream's block is then cancelled, and the end of the block raises the error. The same happens if a node fails inside
+  its block. rpcnet's errors have no exception group around them.
+* If the stream's block is inside an async generator, no task is cancelled. The next read of the stream raises the
+  error, or else the end of the block does. If the generator starts a task that reads the stream, await that task.
+* If a handler is an async generator, a single task iterates and closes it, so it may keep timeouts and task groups open
+  across a ``yield``. While a generator of results or requests never waits, other tasks run once every 64 values.
+* A service can open a client of another cluster in its ``__aenter__``.
+* Times in events and in ``current_call().deadline`` are on Trio's clock, which ``trio.current_time()`` reads.
+* Seed sources and the ``acquire`` of a ``LeaseQuorum`` run in Trio. Signals are left to the program.
+* If the thread already runs Trio, entering a block raises ``RuntimeError``, except in an asyncio service. So it does
+  after an import of trio-asyncio, unless the program creates its loop with ``asyncio.Runner(loop_factory=...)``.
+* On Windows, the default loop cannot watch the socket, so Trio reads it.
 """
 
 from __future__ import annotations
