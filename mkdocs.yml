@@ -81,7 +81,6 @@ nav:
           - reference/workers.md
           - reference/state.md
           - reference/nursery.md
-          - reference/blocking.md
           - reference/testing.md
           - reference/balancing.md
           - reference/scheduling.md

@@ -6,6 +6,24 @@
 
 A client connects at its first call and closes when the program ends, so it can be created at module level. Any number
 of threads can share it, and a forked child makes connections of its own.
+
+A few rules apply to rarer programs:
+
+* A client also closes when nothing refers to it or its stubs any more. Calls that still run when it closes raise
+  ``Unavailable``, and so does a call from ``__del__`` after the program has ended.
+* A client has one thread, and on Linux about six file descriptors. Middleware is written for Trio. It runs in that
+  thread, and sees the context variables of the calling thread. If it catches the error of a stream, or ends the stream
+  with ``trio.move_on_after``, the rest of the stream's ``with`` block is skipped.
+* The calling thread iterates over the items of ``scatter`` and over the requests of a streaming call, so they can come
+  from a database cursor. Only the requests of a bidirectional call are taken in another thread. A timeout cannot
+  interrupt an iterator that blocks.
+* A forked child never sends anything on the connections of its parent, and cannot read the parent's open streams. If a
+  client is connected during a fork, Python 3.12 and newer emit a ``DeprecationWarning`` about the client's thread,
+  although that thread is paused for the fork.
+* The garbage collector may end a ``with`` block in any thread, as when it closes a half-read generator. The block of a
+  stream, a ``scatter``, a client or an executor then does not wait for its calls or threads to end. Make no new call in
+  ``__del__``, or in the ``finally`` of such a generator: in the client's own thread, it raises ``RuntimeError``.
+* In a thread that runs asyncio, as in a notebook, a call blocks the loop.
 """
 
 from __future__ import annotations

@@ -12,6 +12,10 @@ The rules of this file:
 * The client closes first. That cancels its calls, so the node has nothing to wait for.
 * With ``hosts``, the workers run on other machines. Each of those has such a node, and this program has only the
   client; see ``_hosts/``.
+
+While the program is suspended, as by Ctrl-Z, or holds the GIL, running jobs go on and their results wait. Such a pause
+does not count towards the timeouts of waiting calls (``_pauses.py``). A job that itself runs beyond its timeout still
+fails, and a call that a handler makes through its node during the pause can fail too.
 """
 
 from __future__ import annotations
