@@ -93,7 +93,6 @@ nav:
           - reference/failures.md
           - reference/operations.md
           - reference/upgrades.md
-          - reference/observability.md
           - reference/metrics.md
           - reference/statistics.md
       - Project:

@@ -9,6 +9,7 @@ The rules of this file:
 
 * The list of services comes from membership, and not from the calls. So a service has a row even if it has no calls, or
   no live node. A service that no node has also gets a row if calls wait for it, or if it was served lately.
+* A service that has lost its last node keeps its row for an hour.
 * Each table has a limited number of rows. If rows must be left out, the rows that show a problem are kept.
 """
 

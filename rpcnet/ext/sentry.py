@@ -36,6 +36,15 @@ class RpcNetIntegration(Integration):
     """Reports each call that fails with an undeclared error, and all other errors that rpcnet logs, once.
 
     An event has the scopes of its call, the method as its transaction, and the tag ``rpcnet.call_id``.
+
+    * Declared errors, and errors with a status such as ``NotFound`` or ``Internal``, are not reported. So a handler
+      that passes on the failure of a nested call causes no second event. Sentry's ``LoggingIntegration`` adds none.
+    * If a batch fails, each of its calls has an event with its own user and call id.
+    * Each call, each batch and each load of a ``@loaded`` value has its own scopes and trace id. Data that the
+      application puts on scopes other than the global scope at startup is only inherited under ``rpcnet run`` and in
+      worker processes.
+    * The variables of a frame that still runs in another thread, such as the thread of a pooled connection, are
+      removed, because that thread may already be working for another user.
     """
 
     identifier = "rpcnet"

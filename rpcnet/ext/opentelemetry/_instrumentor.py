@@ -27,7 +27,11 @@ from ._tracing import Tracing
 
 
 class RpcNetInstrumentor:
-    """Traces all calls of a process. ``opentelemetry-instrument`` loads it under the name ``rpcnet``."""
+    """Traces all calls of a process. ``opentelemetry-instrument`` loads it under the name ``rpcnet``.
+
+    It puts ``Tracing`` first in each list of middleware that has none yet, and does not trace calls of built-in
+    services. To switch it off, name ``rpcnet`` in ``OTEL_PYTHON_DISABLED_INSTRUMENTATIONS``.
+    """
 
     # Not a BaseInstrumentor, because Tracing needs only OpenTelemetry's API.
 
