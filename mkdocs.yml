@@ -94,7 +94,6 @@ nav:
           - reference/operations.md
           - reference/upgrades.md
           - reference/metrics.md
-          - reference/statistics.md
       - Project:
           - architecture.md
           - releasing.md

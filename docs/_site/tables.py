@@ -96,6 +96,10 @@ def _options(name: str) -> Iterator[str]:
         yield "| " + " | ".join(cell.replace("|", "/") for cell in cells) + " |"  # in code, the site would show "\|"
 
 
+_NOT_EXPANDED = {"client", "pump", "quic", "membership", "sealing", "user", "detector"}
+"""Counters whose fields get no rows. The client has a table of its own, and the others belong to the lower layers."""
+
+
 def _statistics(name: str) -> Iterator[str]:
     yield "| field | meaning |"
     yield "| --- | --- |"
@@ -109,7 +113,7 @@ def _counters(cls: Any, prefix: str) -> Iterator[str]:
         yield f"| `{prefix}{name}` | {meanings[name]} |"
         index = "[…]" if get_origin(annotation) else ""
         for part in get_args(annotation) or (annotation,):
-            if attrs.has(part) and part is not statistics.ClientStatistics:  # it has a table of its own
+            if attrs.has(part) and f"{prefix}{name}" not in _NOT_EXPANDED:
                 yield from _counters(part, f"{prefix}{name}{index}.")
 
 

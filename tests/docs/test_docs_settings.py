@@ -41,5 +41,5 @@ def test_every_variable_is_listed_once() -> None:
 
 @pytest.mark.parametrize("cls", [NodeStatistics, ClientStatistics])
 def test_every_counter_is_listed(cls: type[attrs.AttrsInstance]) -> None:
-    listed = [row[0].strip("`") for row in tables_of(DOCS / "reference" / "statistics.md", cls.__name__)]
+    listed = [row[0].strip("`") for row in tables_of(DOCS / "reference" / "metrics.md", cls.__name__)]
     assert [name for name in listed if "." not in name] == [field.name for field in attrs.fields(cls)]
