@@ -52,7 +52,6 @@ nav:
       - job-farm.md
       - availability.md
       - autoscaling.md
-      - pools.md
   - Scripts:
       - executor.md
       - porting.md
@@ -82,7 +81,6 @@ nav:
           - reference/state.md
           - reference/nursery.md
           - reference/testing.md
-          - reference/balancing.md
           - reference/scheduling.md
           - reference/resilience.md
           - reference/gateway.md

@@ -207,12 +207,12 @@ class WorkerRegistry:
 
         The first node owns the key, and the second node gets the key if the owner fails. The result is empty if no node
         serves the service. It only depends on the registry, and not on load or on the outcomes of this client's calls.
-        Any task or thread may call this method.
+        It follows readiness, draining and suspicion as a call does. Any task or thread may call this method.
 
         Args:
             service: a class decorated with :func:`rpcnet.service`, or the name of a service.
             key: a str, an int, bytes, a UUID or a member of an enum.
-            where: the selector of the calls with this key.
+            where: the selector of the calls with this key; with ``PreferZone(then=ConsistentHash())``, the zone.
 
         Raises:
             ConfigError: the class is not a service, the value cannot be a key, or the selector is malformed.

@@ -75,13 +75,13 @@ class WorkerView:
         return self.active.get(node_id, 0)
 
     def load(self, node_id: str) -> int:
-        """Estimate the number of calls in progress on a node, from all clients; see docs/reference/balancing.md."""
+        """Estimate the number of calls in progress on a node, from all clients."""
         return self.active.get(node_id, 0) + self.loads.others.get(node_id, 0)
 
     def latency(self, node_id: str) -> float | None:
         """Return the seconds that calls to a node take, including queueing there; None without recent measurements.
 
-        A node with few measurements is averaged with all nodes, see docs/reference/balancing.md.
+        A node with few measurements is averaged with all nodes.
         """
         return self.loads.latencies.get(node_id)
 
