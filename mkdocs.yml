@@ -82,7 +82,6 @@ nav:
           - reference/nursery.md
           - reference/testing.md
           - reference/scheduling.md
-          - reference/resilience.md
           - reference/gateway.md
           - reference/gateway-json.md
           - reference/relay.md

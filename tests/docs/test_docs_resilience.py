@@ -1,35 +1,33 @@
-"""The tables of the page about resilience agree with the code."""
+"""The page about resilience links to every policy, and the policies explain their fields."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping
+import ast
+import itertools
 
 import attrs
 import pytest
-from _examples import ROOT, tables_of
+from _examples import ROOT
 
 import rpcnet
 
-PAGE = ROOT / "docs" / "reference" / "resilience.md"
-POLICIES: Mapping[str, type[attrs.AttrsInstance]] = {
-    "Retries": rpcnet.RetryPolicy,
-    "Hedging": rpcnet.HedgePolicy,
-    "Circuit breaking": rpcnet.CircuitBreaker,
-    "Limits of a client": rpcnet.LoadLimit,
-    "Warm connections": rpcnet.WarmPolicy,
-}
+POLICIES = (rpcnet.RetryPolicy, rpcnet.HedgePolicy, rpcnet.CircuitBreaker, rpcnet.LoadLimit, rpcnet.WarmPolicy)
 
 
-def names(cell: str) -> list[str]:
-    return re.findall(r"`(\w+)`", cell)
+@pytest.mark.parametrize("policy", POLICIES)
+def test_the_page_links_to_every_policy(policy: type) -> None:
+    assert f".md#rpcnet.{policy.__name__})" in (ROOT / "docs" / "resilience.md").read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("heading", POLICIES)
-def test_every_field_of_a_policy_is_listed_with_its_default(heading: str) -> None:
-    listed = {}
-    for cells in tables_of(PAGE, heading):
-        if len(cells) == 3:
-            number = cells[1].removesuffix(" s")
-            listed[names(cells[0])[0]] = None if number == "none" else float(number)
-    assert listed == attrs.asdict(POLICIES[heading]())
+@pytest.mark.parametrize("policy", POLICIES)
+def test_every_field_of_a_policy_has_a_docstring(policy: type[attrs.AttrsInstance]) -> None:
+    paths = (ROOT / "rpcnet" / "_core").rglob("*.py")
+    sources = (path.read_text(encoding="utf-8") for path in paths)
+    (module,) = (ast.parse(source) for source in sources if f"\nclass {policy.__name__}:" in source)
+    (body,) = (each.body for each in module.body if isinstance(each, ast.ClassDef) and each.name == policy.__name__)
+    explained = [
+        ast.unparse(field.target)
+        for field, following in itertools.pairwise(body)
+        if isinstance(field, ast.AnnAssign) and isinstance(following, ast.Expr)
+    ]
+    assert explained == list(attrs.fields_dict(policy))

@@ -45,7 +45,16 @@ _Key = tuple[str, int]
 
 @attrs.frozen(kw_only=True)
 class CircuitBreaker:
-    """When a node that fails calls is ejected, and for how long."""
+    """When a node that fails calls is ejected, and for how long.
+
+    An attempt counts as a failure if it ends with ``Unavailable`` or at its deadline, or if it is refused before it
+    reaches a handler. The deadline of a stream only counts before its first value, or while its requests wait to be
+    accepted. Any other response of a handler is a success, even ``Internal``. A cancelled attempt is neither.
+
+    If no other worker is left, ejected nodes are called anyway. Calls with ``node=`` ignore the breaker. Outlier
+    detection stays on, may eject a node sooner, and uses ``ejection``, ``max_ejection``, ``probes`` and ``max_ejected``
+    too.
+    """
 
     failures: int = attrs.field(default=5, validator=between(1, 1_000_000))
     """Consecutive failures after which a node is ejected."""

@@ -47,6 +47,15 @@ class HedgePolicy:
     longer than 95 % of the calls to the same method, and also when it is very late or its node is silent.
 
     It is meant for reads: the attempt that loses may still take effect, even after the caller's next call.
+
+    A hedge for a very late call or a silent node does not wait for the delay, and counts against the retry budget. It
+    needs a call that has a deadline and is not a job, of a method that usually takes less than a second. A stub with
+    ``node=`` gets no hedges. Without ``delay``, the percentile only applies after the first 20 calls of a method.
+
+    If one attempt fails with ``Internal`` or ``Unavailable``, or is refused, the other one continues. Any other error
+    ends the call. Hedges count towards ``max_attempts``. An attempt that loses counts as late for outlier detection. A
+    hedge never waits for a slot: it is dropped if its node is full, or if its arguments are so large that they need an
+    offer.
     """
 
     delay: float | None = attrs.field(default=None)

@@ -59,7 +59,20 @@ OUTAGE_MEMORY = 60.0
 
 @attrs.frozen(kw_only=True)
 class RetryPolicy:
-    """When a call is retried on another worker. ``RetryPolicy(max_attempts=1)`` disables retries."""
+    """When a call is retried on another worker. ``RetryPolicy(max_attempts=1)`` disables retries.
+
+    If the backoff before a retry would end after the deadline, the call fails without waiting. A message that is too
+    large for one node is not sent to other nodes.
+
+    If a handler fails because a service that it has called is ``Unavailable``, its own client has already retried that
+    inner call. So once an outer call has failed like this in all its attempts, the outer client treats this error of
+    the method like ``Internal`` for a minute. A job whose inner call has failed only gets the retries of an ordinary
+    call.
+
+    The retries of jobs take nothing from the budget, because the slots bound their load. ``budget_burst=0`` still turns
+    them off. After an undeclared error, a job gets no more attempts than there are nodes or worker processes, unless
+    ``max_attempts`` is above 3.
+    """
 
     max_attempts: int = attrs.field(default=_DEFAULT_ATTEMPTS, validator=between(1, 100))
     """Attempts of one call, including the first."""

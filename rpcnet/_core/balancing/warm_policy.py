@@ -18,7 +18,11 @@ from rpcnet.events import NodeInfo
 
 @attrs.frozen(kw_only=True)
 class WarmPolicy:
-    """How many connections are opened before they are needed, and how."""
+    """How many connections are opened before they are needed, and how.
+
+    Each warm connection costs memory on both sides, and a few datagrams in each third of ``idle_timeout``. If there are
+    more workers than ``max_connections``, each client keeps a different selection, so name yours with ``where``.
+    """
 
     max_connections: int = attrs.field(default=32, validator=between(1, 4096))
     """Connections that are kept open. If there are more workers, each client picks a different subset."""
