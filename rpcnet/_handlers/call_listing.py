@@ -8,6 +8,8 @@ The rules of this file:
 * Calls pay nothing for this. The list is computed on request, from the queues that exist anyway.
 * The node knows every call, including the calls that it has passed to a worker process. That process is only asked for
   their states and stacks. So the calls are listed even if the process hangs.
+* Streams and periodic methods are listed. Calls of built-in services are not, and neither is a call that middleware in
+  the node has already answered, even if its handler still runs in a worker process.
 * A call gets its id when it is first listed. If it fails later, it is logged under that id.
 """
 
@@ -65,9 +67,14 @@ class CallReport:
     worker: int | None
     """The index of that worker process in its pool; None for the node."""
     call_id: str
-    """Identifies it in later listings, and in the log if it fails."""
+    """Identifies it in later listings, and in the log if it fails, unless it was only listed as ``"unresponsive"`` or
+    ``"waiting for process"``."""
     stacks: list[list[str]]
-    """On request, where each of its tasks and threads is: ``"file:line in function"``, the outermost frame first."""
+    """On request, where each of its tasks and threads is: ``"file:line in function"``, the outermost frame first.
+
+    There are at most 8 stacks of 64 frames, without the frames inside rpcnet and the event loop. An asyncio task that
+    the call does not await has no stack, and neither has a ``threading.Thread``.
+    """
 
 
 @attrs.frozen

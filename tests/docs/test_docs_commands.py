@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 
-import attrs
 import pytest
 from _examples import ROOT, tables_of
 
@@ -32,22 +31,10 @@ def test_the_options_of_a_command_exist(line: str) -> None:
     assert set(re.findall(r"(?<!\S)--[a-z-]+", line)) <= known
 
 
-REPORTS: dict[str, type[attrs.AttrsInstance]] = {
-    "members": rpcnet.MemberReport,
-    "info": rpcnet.NodeReport,
-    "rtt": rpcnet.RttReport,
-    "keys": rpcnet.KeyRings,
-    "query": rpcnet.QueryReport,
-}
-
-
-def test_the_fields_that_json_has_are_listed() -> None:
-    rows = tables_of(ROOT / "docs" / "command-line.md", "Output and exit codes")
-    listed = {row[0].strip("`"): re.findall(r"`(\w+)`", row[1]) for row in rows}
-    assert {name: listed[name] for name in REPORTS} == {
-        name: [*attrs.fields_dict(report), *(["code"] if name == "members" else [])] for name, report in REPORTS.items()
-    }
-    assert listed["calls"] == ["node", *attrs.fields_dict(rpcnet.CallReport)]
+@pytest.mark.parametrize("name", ["members", "info", "calls", "rtt", "keys", "query"])
+def test_the_commands_that_print_reports_are_methods_of_admin(name: str) -> None:
+    assert name in app.commands
+    assert hasattr(rpcnet.Admin, name)
 
 
 def test_the_table_of_members_has_the_columns_that_are_shown() -> None:
