@@ -79,7 +79,6 @@ nav:
           - reference/streaming.md
           - reference/workers.md
           - reference/state.md
-          - reference/nursery.md
           - reference/testing.md
           - reference/scheduling.md
           - reference/gateway.md

@@ -198,7 +198,12 @@ _MAX_METHODS = 256
 
 
 class ClusterNursery:
-    """A nursery whose children run on other nodes; made by :meth:`Node.open_nursery`."""
+    """A nursery whose children run on other nodes; made by :meth:`Node.open_nursery`.
+
+    If the arguments of a cancelled child are larger than ``lane_limit_bytes``, its handler is cancelled too, but the
+    block does not wait for it. A child of :meth:`start` is not retried once a node has accepted it, because whatever it
+    has started is lost with that node.
+    """
 
     def __init__(self, nursery: trio.Nursery, stub_of: StubMaker, where: Selector, settings: ChildSettings) -> None:
         self._thread = get_ident()

@@ -2,6 +2,11 @@
 
 In this file, the *job* is what was passed to ``scatter``: a function or a method. Both the Trio ``scatter`` and the
 blocking ``scatter`` use this code, so nothing here waits.
+
+A function is repeated after ``Unavailable``, ``NoWorkers`` and a refusal under overload, also inside an exception
+group, but not after ``DeadlineExceeded`` or a declared error. With ``return_errors``, only an ``RpcNetError`` is a
+result; any other exception, or a group, ends the iteration. The window of a function starts with 64 items, however
+large they are, because its workers are only known after the first calls. That window ignores timeouts.
 """
 
 from __future__ import annotations

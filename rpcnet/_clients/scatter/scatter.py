@@ -466,7 +466,15 @@ _R = TypeVar("_R")
 
 
 class ScatterResults(AsyncIterator[_R], LatestResult[_T], Generic[_T, _R]):
-    """The results of :func:`scatter`: an async iterator."""
+    """The results of :func:`scatter`: an async iterator.
+
+    An error is raised where the next result is read, with a note that has the index of its item. An error of the
+    iterable always ends the iteration. A deadline around the block applies to all calls. A deadline around a single
+    step only ends the wait for the next result, and no result is lost.
+
+    Leaving the block closes the items if they are an async iterator, or a plain generator to which nothing else refers.
+    If a generator is busy for more than 0.2 seconds, it finishes its item in the background.
+    """
 
     def __init__(self, calls: ManyCalls) -> None:
         self._calls = calls
