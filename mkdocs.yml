@@ -43,6 +43,7 @@ nav:
       - production.md
       - security.md
       - membership.md
+      - availability.md
       - operations.md
       - observability.md
       - troubleshooting.md
@@ -50,8 +51,6 @@ nav:
       - pipelines.md
       - grpc.md
       - job-farm.md
-      - availability.md
-      - autoscaling.md
   - Scripts:
       - executor.md
       - porting.md
@@ -87,7 +86,6 @@ nav:
           - protocol.md
       - Clusters:
           - reference/failures.md
-          - reference/operations.md
           - reference/upgrades.md
           - reference/metrics.md
       - Project:

@@ -8,6 +8,8 @@ the usual way, and the exception is raised again afterwards.
 The rules of this file:
 
 * Only the first ``SystemExit`` is deferred, and only while the event loop runs. A forked process exits immediately.
+* This covers the signal handlers that were installed at import, in a factory or in a constructor, and without worker
+  processes also in ``__aenter__``. They are wrapped, so ``signal.getsignal`` returns the wrapper.
 * Other exceptions pass, because they are meant for the code that the signal interrupts, as with a time limit.
 * The signal of a timer may be such a time limit too. So its ``SystemExit`` passes if it reports a failure, and
   interrupts a call or a task. With the code 0, or if the event loop is only waiting, it means to end the process.

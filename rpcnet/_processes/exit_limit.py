@@ -51,7 +51,19 @@ The rules of this file:
 * The watcher waits without a limit only in step 1 and during the pause. It gives each action that can block to a
   thread of its own, and stops waiting for that thread at the action's limit.
 * The exit handlers run only once. The main thread and the watcher compete for a lock, and the winner runs them.
-* A worker process needs no watcher, because its node kills it together with its children.
+* A worker process needs no watcher, because its node kills it together with its children. It gets the drain timeout,
+  and at least 5 seconds, before its services exit, and again for its threads and exit handlers.
+
+What an application can notice in rare cases:
+
+* From Python 3.12 on, asyncio itself waits only 300 seconds for a function in ``to_thread`` that no ``__aexit__``
+  awaits, unless uvloop is installed.
+* An exit handler that was registered before the command began, or by a thread after it returned, has no pause. A
+  thread's handler that is still running at the limit of step 2 is called a second time.
+* If native code holds the GIL at the last limit, or step 5 is late, the process ends without a message, with code 1 or
+  by SIGALRM. Its children keep running.
+* The application's own timer of ``faulthandler`` and its handler of SIGALRM are replaced. The limits also apply while
+  a debugger has paused the shutdown.
 """
 
 from __future__ import annotations

@@ -90,7 +90,7 @@ def test_a_rollout_is_slow_enough_for_the_voters_to_follow() -> None:
 
 
 def longest_stop(arguments: list[str]) -> float:
-    """Return the seconds from SIGTERM to the end of a command; docs/reference/operations.md explains them."""
+    """Return the seconds from SIGTERM to the end of a command; docs/operations.md explains them."""
     if "--drain-timeout" not in arguments:
         return 0
     return float(arguments[arguments.index("--drain-timeout") + 1]) + 20
