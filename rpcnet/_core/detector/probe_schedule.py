@@ -9,6 +9,8 @@ The rules of this file:
 * Probing is round robin in passes. Each pass is a random order, drawn step by step, and new members are inserted at a
   random place. So of N members, none waits longer than ``2N - 1`` periods (SWIM, section 4.3), and the order is
   unpredictable.
+* Each node draws its own order, so a dead member waits for its first probe for a random time: one period on average,
+  more than three in one case of 20, and more than six in one of 400. That causes most of the variation in detection.
 * No operation is proportional to the number of members. A *cursor* divides the list: the members before it have
   been drawn in this pass, and the others have not. The order within each part does not matter, so members can be
   added and removed by swapping.
