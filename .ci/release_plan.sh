@@ -37,7 +37,8 @@ declare -A subject_of=(
 )
 
 # A change to the manual only repeats the steps that run the commands of the changed pages.
-manual_files=(README.md CHANGELOG.md CONTRIBUTING.md 'docs/*.md' docs/plots docs/pictures mkdocs.yml benchmarks/results)
+manual_files=(README.md CHANGELOG.md CONTRIBUTING.md 'docs/*.md' docs/plots docs/pictures mkdocs.yml
+    benchmarks/results benchmarks/figures.md tests/README.md)
 declare -A pages_of=(
     [manual]="${manual_files[*]}"
     [pythons]=README.md

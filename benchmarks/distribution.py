@@ -1,7 +1,7 @@
 """Simulate how well the balancing strategies spread calls over a thousand workers of different speeds.
 
 Run it with ``python benchmarks/distribution.py``; it prints a table, and ``--plot FILE`` draws it. The same options
-give the same figures on every machine. ``docs/performance.md`` explains the results.
+give the same figures on every machine. ``benchmarks/figures.md`` explains the results.
 
 The strategies and their inputs are real: each client counts its own calls, learns a worker's load and latency from
 every answer, and receives the load that workers report by gossip. The rest is a model in virtual time: calls arrive at

@@ -37,7 +37,7 @@ from harness.ordinary_report import (
 )
 from harness.report import write_results
 from harness.session import PeerFailed
-from publish import MOST_OTHERS, PAGE
+from publish import MOST_OTHERS
 
 from rpcnet._net.quic.engines import engine_name
 
@@ -48,6 +48,7 @@ _PACKAGES = (
     *("rpcnet", "trio", "pydantic", "msgspec", "grpcio", "pygrpc-native", "protobuf"),
     *("fastapi", "uvicorn", "httptools", "httpx"),
 )
+PAGE = Path(__file__).resolve().parent.parent / "docs" / "performance.md"
 _MEASURED = re.compile(r"(?<=<!-- measured calls -->\n).*?(?=<!-- end of measured calls -->)", re.DOTALL)
 
 

@@ -1,7 +1,7 @@
 """Goodput against offered load: how many calls an overloaded server answers in time, with rpcnet and with grpc.aio.
 
 Run it with ``python benchmarks/overload.py``; it takes five minutes and prints a table. ``--publish`` writes the
-table and the plot into ``docs/performance.md``.
+table and the plot into ``figures.md``.
 
 Each point has a new server process with default settings and a client process. The client starts calls at random
 times, regardless of the earlier ones, and does not retry. The handlers sleep instead of computing, so that
@@ -31,6 +31,7 @@ import trio
 import rpcnet
 from rpcnet._simulator.traces.drawing import PALE, document, element, line, text
 
+PAGE = Path(__file__).resolve().parent / "figures.md"
 DOCS = Path(__file__).resolve().parents[1] / "docs"
 BEGIN, END = "<!-- measured overload -->", "<!-- end of measured overload -->"
 DEADLINE = 2.0
@@ -303,10 +304,9 @@ def publish(results: Results) -> None:
     import grpc  # noqa: PLC0415 - as above
 
     (DOCS / "plots" / "overload.svg").write_text(picture(results), encoding="utf-8")
-    page = DOCS / "performance.md"
-    before, _, rest = page.read_text(encoding="utf-8").partition(BEGIN)
+    before, _, rest = PAGE.read_text(encoding="utf-8").partition(BEGIN)
     measured = (
-        "![Goodput against offered load, for rpcnet and grpc.aio](plots/overload.svg)\n\n"
+        "![Goodput against offered load, for rpcnet and grpc.aio](../docs/plots/overload.svg)\n\n"
         "Goodput is the work that a server answers in time, as a share of what its handlers can do. Both servers have\n"
         f"default settings and {THREADS} threads; calls arrive at random, have {DEADLINE:g} s and are not retried. The "
         f"first {WARM_UP:g} s are not counted.\nAt {TABLE_LOAD:g} times the capacity:\n\n"
@@ -314,7 +314,7 @@ def publish(results: Results) -> None:
         f"Measured with `python benchmarks/overload.py` and grpcio {grpc.__version__}, on loopback with "
         f"{os.cpu_count()} cores."
     )
-    page.write_text(f"{before}{BEGIN}\n\n{measured}\n\n{END}{rest.partition(END)[2]}", encoding="utf-8")
+    PAGE.write_text(f"{before}{BEGIN}\n\n{measured}\n\n{END}{rest.partition(END)[2]}", encoding="utf-8")
 
 
 def _be_peer(options: Any) -> None:

@@ -1,6 +1,6 @@
 """For how long two nodes or none run a periodic method around a failure, in virtual time.
 
-``python benchmarks/periodic_handover.py [--seeds 3]`` prints a table of docs/performance.md. Five nodes with
+``python benchmarks/periodic_handover.py [--seeds 3]`` prints a table of benchmarks/figures.md. Five nodes with
 the default settings serve a method that is due every 0.1 s and runs until it is cancelled. The fault hits the node that
 runs it.
 """

@@ -1,4 +1,4 @@
-"""Write the results of ``make bench`` into docs/performance.md.
+"""Write the results of ``make bench`` into figures.md.
 
 ``python benchmarks/publish.py [FILE]`` takes the newest file in ``results/`` by default. It refuses results from a
 machine that was busy with other programs.
@@ -17,7 +17,7 @@ from typing import Any
 from harness.report import RESULTS
 from harness.workloads import ETHERNET, NATIVE, PATHS
 
-PAGE = RESULTS.parent.parent / "docs" / "performance.md"
+PAGE = RESULTS.parent / "figures.md"
 PEERS = (NATIVE, "rpcnet", "grpc.aio")
 REFERENCE = "grpc.aio"
 MOST_OTHERS = 0.05

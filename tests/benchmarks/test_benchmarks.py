@@ -1,4 +1,4 @@
-"""What ``make bench`` skips on machines that lack something, and how its results get into docs/performance.md."""
+"""What ``make bench`` skips on machines that lack something, and how its results get into benchmarks/figures.md."""
 
 from __future__ import annotations
 

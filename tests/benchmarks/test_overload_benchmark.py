@@ -26,10 +26,11 @@ def test_publishing_writes_the_plot_and_replaces_the_measured_part(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("grpc")
-    before, page = (overload.DOCS / "performance.md").read_text(), tmp_path / "performance.md"
+    before, page = overload.PAGE.read_text(), tmp_path / "figures.md"
     page.write_text(before)
     (tmp_path / "plots").mkdir()
     monkeypatch.setattr(overload, "DOCS", tmp_path)
+    monkeypatch.setattr(overload, "PAGE", page)
     for goodput in (0.12, 0.97):
         point = overload.Point(goodput, 0.0, 0.25, None)
         overload.publish({(peer, "loop", load): point for peer in overload.PEERS for load in (1.0, 3.0)})

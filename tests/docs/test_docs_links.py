@@ -11,7 +11,15 @@ from _examples import ROOT
 
 pytestmark = [pytest.mark.medium, pytest.mark.quick]
 
-DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").rglob("*.md")])
+DOCUMENTS = sorted(
+    [
+        *ROOT.glob("*.md"),
+        *(ROOT / "docs").rglob("*.md"),
+        *(ROOT / "examples").rglob("*.md"),
+        *(ROOT / "benchmarks").glob("*.md"),
+        ROOT / "tests" / "README.md",
+    ]
+)
 
 
 def prose_of(document: Path) -> str:

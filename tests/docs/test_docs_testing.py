@@ -51,7 +51,7 @@ def test_every_check_is_listed() -> None:
 
 def test_the_commands_that_are_listed_exist() -> None:
     targets = {target for rule in re.findall(r"^([\w -]+):", MAKEFILE, re.MULTILINE) for target in rule.split()}
-    for commands, _ in tables_of(ROOT / "CONTRIBUTING.md", "All test commands"):
+    for commands, _ in tables_of(ROOT / "tests" / "README.md", "All test commands"):
         assert {command.split()[1] for command in code(commands)} <= targets, commands
 
 

@@ -193,11 +193,35 @@ def test_the_native_engine_installs_and_runs_without_rust(version: str, native_w
     assert "QUIC engine native" in done.stdout
 
 
+GREETER = """
+import rpcnet
+
+@rpcnet.service
+class Greeter:
+    @rpcnet.rpc
+    def hello(self, name: str) -> str:
+        return f"Hello, {name}!"
+"""
+SERVERS = """\
+rpcnet run greeter:Greeter --workers 2
+rpcnet run greeter:Greeter --seed 127.0.0.1:7946
+rpcnet gateway --expose Greeter --seed 127.0.0.1:7946 --bind 127.0.0.1:8080
+"""
+CURL = """curl -s 127.0.0.1:8080/Greeter/hello --json '{"name": "curl"}'"""
+SCRIPT = """
+from rpcnet.ext.futures import ClusterExecutor
+
+def count_primes(limit):
+    return sum(all(n % d for d in range(2, n)) for n in range(2, limit))
+
+with ClusterExecutor(hosts=["localhost"]) as pool:
+    print(list(pool.map(count_primes, [100, 1000, 5000])))
+"""
+
+
 def check_served_example(place: Place) -> None:
-    """Run the README's script, and its two nodes and its gateway on free ports, and call them with curl."""
-    readme = README.partition("## Serve a class")[2]
-    greeter, servers, curl, script = re.findall(r"```(?:python|sh)\n(.*?)```", readme, re.DOTALL)
-    (place.directory / "greeter.py").write_text(greeter, encoding="utf-8")
+    """Run a script with the executor, and two nodes and a gateway on free ports, and call them with curl."""
+    (place.directory / "greeter.py").write_text(GREETER, encoding="utf-8")
     variables = {"RPCNET_SECRET": secrets.token_urlsafe(32), "no_proxy": "127.0.0.1"}
     with contextlib.ExitStack() as stack:
 
@@ -210,14 +234,14 @@ def check_served_example(place: Place) -> None:
                 pass
             return re.search(r"127\.0\.0\.1:\d+", line)[0]
 
-        first, second, gateway = servers.splitlines()
+        first, second, gateway = SERVERS.splitlines()
         seed = start(f"{first} --bind 127.0.0.1:0")
         start(second.replace("127.0.0.1:7946", seed))
         http = start(gateway.replace("127.0.0.1:7946", seed).replace(":8080", ":0"))
-        (place.directory / "primes.py").write_text(script, encoding="utf-8")
+        (place.directory / "primes.py").write_text(SCRIPT, encoding="utf-8")
         done = place.run(place.bin / "python", place.directory / "primes.py")
         assert done.stdout == "[25, 168, 669]\n", done.stderr
-        assert place.run(*shlex.split(curl.replace("127.0.0.1:8080", http)), **variables).stdout == '"Hello, curl!"'
+        assert place.run(*shlex.split(CURL.replace("127.0.0.1:8080", http)), **variables).stdout == '"Hello, curl!"'
 
 
 def test_uv_installs_the_wheel(native_wheel: Path, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The claims of docs/performance.md about the distribution of calls, checked with a small run of its benchmark."""
+"""The claims of benchmarks/figures.md about the distribution of calls, checked with a small run of its benchmark."""
 
 from __future__ import annotations
 

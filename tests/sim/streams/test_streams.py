@@ -532,7 +532,7 @@ def test_a_long_stream_survives_loss_and_reordering() -> None:
     ("latency", "loss", "least"), [((0.078, 0.078), 0.0, 1200), ((0.078, 0.078), 0.01, 130), ((0.037, 0.119), 0.0, 25)]
 )
 def test_throughput_depends_on_loss_and_reordering(latency: tuple[float, float], loss: float, least: float) -> None:
-    """``docs/performance.md`` says how much it is. Larger streams took minutes (campaign: mixed, seed 60224)."""
+    """``benchmarks/figures.md`` says how much it is. Larger streams took minutes (campaign: mixed, seed 60224)."""
 
     async def body(pair: Pair) -> None:
         pair.cluster.set_loss(pair.server, pair.caller, loss)
