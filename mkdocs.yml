@@ -48,7 +48,6 @@ nav:
       - observability.md
       - troubleshooting.md
   - Use cases:
-      - pipelines.md
       - grpc.md
       - job-farm.md
   - Scripts:
@@ -79,7 +78,6 @@ nav:
           - reference/workers.md
           - reference/state.md
           - reference/testing.md
-          - reference/scheduling.md
           - reference/gateway.md
           - reference/gateway-json.md
           - reference/relay.md

@@ -15,6 +15,15 @@ The free slots are computed in steps. ``room`` is the number of further calls th
 
 ``ActiveCalls`` asks :meth:`MethodSlots.free` whether an arriving call can start immediately. The scheduler needs more
 numbers, and gets them from :meth:`MethodSlots.capacity`.
+
+Users can rely on these details of ``concurrency``:
+
+* A method with its own ``concurrency`` also obeys the limit of its service. A subclass inherits the service's limit,
+  and changes it by being decorated with the same ``name``. An overriding method may change its own.
+* A call keeps its slot from its first hook until its work has ended. Calling a method directly on the service object
+  takes no slot.
+* A worker process that is stalled or not ready has no slots, unless all worker processes are in that state.
+* A call with a key waits inside its worker process. If that process dies, the waiting call counts as started.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The commands below "Move to a cluster" in docs/pipelines.md, as they are written, on three hosts."""
+"""The commands below "Move to a cluster" in docs/job-farm.md, as they are written, on three hosts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from _lab import hosts, why_not
 
-PAGE = (Path(__file__).parents[2] / "docs" / "pipelines.md").read_text("utf-8").replace("10.0.0.", "10.77.0.")
+PAGE = (Path(__file__).parents[2] / "docs" / "job-farm.md").read_text("utf-8").replace("10.0.0.", "10.77.0.")
 PATIENCE = 120
 
 

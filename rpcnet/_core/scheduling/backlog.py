@@ -28,6 +28,14 @@ The rules of this file:
 * For large requests, a caller wants no more offers than its link can soon use, and says how long an upload takes.
 * Calls that wait for a worker to appear, or because of the client's own ``LoadLimit``, use the same queue, but send no
   demand.
+
+Some calls wait at their node instead: those with a key, with ``node=``, through ``connect``, or of a batched method. So
+does a call that only waits for ``max_threads`` or ``max_running_handlers``, if it has less than 10 s left, is made by a
+handler, or comes from a client with a ``LoadLimit``. The same holds if the node asks to refuse calls, by a
+``queue_timeout`` below 10 s, or by fewer ``max_waiting_calls`` than ``max_calls_per_connection``.
+
+A call that a full node returns costs no attempt, and is not an error in hooks, metrics or traces. ``watch_attempts``
+sees the attempt end without an error, and the next attempt has the same number.
 """
 
 from __future__ import annotations

@@ -34,6 +34,11 @@ The rules of this file:
   expire gets no other offer until it is heard again.
 * A bound call that has to wait *overtakes* the waiting callers, and a stream of such calls would starve them. So when
   the next call ends, one waiting caller gets an offer, even if no slot is free.
+
+When a node drains, a waiting call that can go to another node does so after half a second; for a batched method, the
+node keeps the next two batches. Any other call only starts if it is expected to end in time. When the last worker
+drains, that also applies to the calls that wait at their callers, unless their client has a ``LoadLimit``, or they are
+jobs that wait for new workers. ``node.drain()`` alone has no time limit, so the node then starts all waiting calls.
 """
 
 from __future__ import annotations
