@@ -80,7 +80,6 @@ nav:
           - reference/testing.md
           - reference/gateway.md
           - reference/gateway-json.md
-          - reference/relay.md
           - protocol.md
       - Clusters:
           - reference/failures.md

@@ -1,1 +1,1 @@
-"""Datagrams through one WebSocket: the relay, and the port of its clients. See ``docs/reference/relay.md``."""
+"""Datagrams through one WebSocket: the relay, and the port of its clients. See ``docs/relay.md``."""

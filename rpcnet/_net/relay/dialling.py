@@ -11,6 +11,10 @@ The rules of this file:
 * Error messages repeat no text from the network, and no password of a proxy. They call the relay "it", because the
   caller puts the relay's address in front of them.
 * A client trusts nothing that a relay says before the relay's proof, and follows no redirect.
+
+``HTTPS_PROXY`` is ``http://host:port``, or ``http://user:password@host:port`` with ``/``, ``?`` and ``#``
+percent-encoded. ``NO_PROXY`` lists names, domains (``corp.example``, ``.corp.example`` or ``*.corp.example``), IP
+addresses and networks.
 """
 
 from __future__ import annotations

@@ -23,6 +23,10 @@ The rules of this file:
 * A relay that is full, or whose certificate has expired, answers ``/readyz`` with 503, so that load balancers choose
   another relay.
 * Whatever happens on a connection ends only that connection.
+
+A tunnel takes three file descriptors, and a UDP socket with buffers of up to 4 MiB. The relay needs no gossip keys, and
+with a user's default secret it only binds a loopback address. The log has a line for each tunnel, with the client's
+name.
 """
 
 from __future__ import annotations
