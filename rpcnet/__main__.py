@@ -44,7 +44,10 @@ def _run_command() -> None:
         if isinstance(outcome, int):
             raise SystemExit(outcome)
         sys.argv[2:] = outcome
-    from .cli.app import app  # noqa: PLC0415 - the extra may be missing
+    from ._util.collector import importing  # noqa: PLC0415 - the fast path does not need it
+
+    with importing():
+        from .cli.app import app  # noqa: PLC0415 - the extra may be missing
 
     try:
         app(prog_name="rpcnet")

@@ -26,6 +26,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import attrs
 
+from ._util.late_regex import compile_later
 from ._util.patterns import Pattern, Unsupported
 from .errors import ConfigError
 
@@ -35,13 +36,13 @@ MAX_REGEX_LENGTH = 256
 """Maximum characters of a regular expression in a selector."""
 
 # The tokens of a selector. A "bare" value is one that is written without quotes.
-_KEY = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_./:-]*")
-_OPERATOR = re.compile(r"==|=~|!=|=|(?:not)?in(?![A-Za-z0-9_./:-])")  # `in` must not be the start of a longer word.
-_BARE = re.compile(r'(?![=~])[^\s,()"]+')
-_BARE_REGEX = re.compile(r'[^\s,"]+')  # Unlike other bare values, a regular expression may contain parentheses.
-_QUOTED = re.compile(r'"((?:[^"\\]|\\.)*)"', re.DOTALL)
-_ESCAPE = re.compile(r'\\(["\\])')
-_SPACE = re.compile(r"\s*")
+_KEY = compile_later(r"[A-Za-z0-9_][A-Za-z0-9_./:-]*")
+_OPERATOR = compile_later(r"==|=~|!=|=|(?:not)?in(?![A-Za-z0-9_./:-])")  # `in` must not be the start of a longer word.
+_BARE = compile_later(r'(?![=~])[^\s,()"]+')
+_BARE_REGEX = compile_later(r'[^\s,"]+')  # Unlike other bare values, a regular expression may contain parentheses.
+_QUOTED = compile_later(r'"((?:[^"\\]|\\.)*)"', re.DOTALL)
+_ESCAPE = compile_later(r'\\(["\\])')
+_SPACE = compile_later(r"\s*")
 
 
 class Operator(enum.Enum):

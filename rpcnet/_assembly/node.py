@@ -92,7 +92,6 @@ from rpcnet._tasks.membership import MembershipTask
 from rpcnet._tasks.registry import RegistryTask
 from rpcnet._tasks.rpc_server import longest_block
 from rpcnet._tasks.seeds.joining import Joiner, SeedTask
-from rpcnet._tasks.seeds.snapshot_writer import SnapshotWriter
 from rpcnet._tasks.supervisor import NodeTask
 from rpcnet._util.checks import checked
 from rpcnet._util.randomness import child
@@ -587,6 +586,8 @@ class NodeAssembly(ServerAssembly):
         await nursery.start(self._follow_readiness)
         nursery.start_soon(self._failures.run, self.endpoint.calls, self._announce, name="rpcnet failing methods")
         if self._file is not None:
+            from rpcnet._tasks.seeds.snapshot_writer import SnapshotWriter  # noqa: PLC0415 - most nodes have no file
+
             writer = SnapshotWriter(bus=self.bus, file=self._file, local=self.local, is_killed=lambda: self.is_killed)
             await nursery.start(writer.run)
         seeding = SeedTask(bus=self.bus, seeds=book, config=self.config.gossip, rng=child(self.rng))

@@ -116,7 +116,6 @@ class AdminService(Admin):
 
     # --- reading
 
-    @rpc(idempotent=True)
     async def info(self) -> NodeReport:
         node = current_call().node
         local = node.membership.local
@@ -198,14 +197,12 @@ class AdminService(Admin):
                 age = trio.current_time() - at
                 yield EventReport(type(event).__name__, age, as_line(event), as_data(event))
 
-    @rpc(idempotent=True)
     async def served(self) -> dict[str, MethodReport]:
         node = current_call().node
         node.measure_calls()  # Start to count the calls, unless the node already does.
         served = node.statistics().served
         return {name: _method_report(calls) for name, calls in served.items() if not name.startswith(_BUILTIN)}
 
-    @rpc(idempotent=True)
     async def calls(
         self,
         older_than: float = 0.0,
@@ -229,7 +226,6 @@ class AdminService(Admin):
         assembly = call.node._assembly  # noqa: SLF001 - part of the package
         return await assembly.list_calls(older_than=older_than, limit=limit, stacks=stacks, each_method=each_method)
 
-    @rpc(idempotent=True)
     async def rtt(self, node: str, count: int = 3) -> RttReport:
         if not 1 <= count <= _MAX_RTT_CALLS:
             raise InvalidArgument(f"count = {count}: must be from 1 to {_MAX_RTT_CALLS}")
@@ -246,11 +242,9 @@ class AdminService(Admin):
             measured.append(trio.current_time() - begun)
         return RttReport(target.name, own_node.membership.rtt(target.id), measured)
 
-    @rpc(idempotent=True)
     async def keys(self) -> KeyRings:
         return _rings(await current_call().node.keys.list())
 
-    @rpc(idempotent=True)
     async def code_digests(self, where: str = "") -> dict[str, list[str]]:
         with _errors_as_statuses():
             selector = Selector.parse(where)
@@ -275,12 +269,10 @@ class AdminService(Admin):
 
     # --- changing
 
-    @rpc
     async def reload(self, wait: bool = False) -> list[str]:  # noqa: FBT001, FBT002 - see the contract
         with self._permitted():
             return await current_call().node._assembly.reload(wait=wait)  # noqa: SLF001 - part of the package
 
-    @rpc(idempotent=True)
     async def join(self, seeds: list[str]) -> int:
         with self._permitted():
             for seed in seeds:
@@ -289,7 +281,6 @@ class AdminService(Admin):
             await current_call().node.join(seeds)
         return len(current_call().node.registry.alive())
 
-    @rpc(idempotent=True)
     async def leave(self) -> float:
         with self._permitted(even_if_left=True):
             self._leave_soon()
@@ -298,7 +289,6 @@ class AdminService(Admin):
         # of the drain and of the departure.
         return config.drain_timeout + 2 * config.leave_timeout
 
-    @rpc(idempotent=True)
     async def change_tags(self, changed: dict[str, str], removed: list[str]) -> dict[str, str]:
         node = current_call().node
         with self._permitted():
@@ -308,12 +298,10 @@ class AdminService(Admin):
                 await node.remove_tags(*removed)
         return dict(node.tags)
 
-    @rpc
     async def publish(self, name: str, payload: bytes = b"") -> None:
         with self._permitted():
             await current_call().node.publish(name, payload)
 
-    @rpc
     async def query(
         self,
         name: str,
@@ -325,7 +313,6 @@ class AdminService(Admin):
             answers = await current_call().node.query(name, payload, where=where, timeout=timeout)
         return QueryReport(dict(answers), list(answers.silent), list(answers.unreached))
 
-    @rpc
     async def install_key(self) -> KeyRings:
         with self._permitted():
             ring = self._endpoint().keys.ring_sync.ring
@@ -334,12 +321,10 @@ class AdminService(Admin):
                 if ring.get(key.key_id) is None:
                     return _rings(await current_call().node.keys.install(key.secret))
 
-    @rpc(idempotent=True)
     async def use_key(self, key_id: int, force: bool = False) -> KeyRings:  # noqa: FBT001, FBT002 - see the contract
         with self._permitted():
             return _rings(await current_call().node.keys.use(key_id, force=force))
 
-    @rpc(idempotent=True)
     async def remove_key(self, key_id: int, force: bool = False) -> KeyRings:  # noqa: FBT001, FBT002 - see the contract
         with self._permitted():
             return _rings(await current_call().node.keys.remove(key_id, force=force))

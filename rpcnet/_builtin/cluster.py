@@ -70,11 +70,9 @@ class ClusterService(Cluster):
         self._demand = demand
         self._on_avoided = on_avoided
 
-    @rpc
     async def report_avoided(self, method: str, reason: str) -> None:
         self._on_avoided(method, reason)
 
-    @rpc
     async def report_demand(self, waiting: dict[str, int]) -> None:
         from rpcnet.call import current_call  # noqa: PLC0415 - a client needs the contract, and no part of a node
 

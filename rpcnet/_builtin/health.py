@@ -141,7 +141,6 @@ class HealthService(Health):
     def __init__(self, state: HealthState) -> None:
         self._state = state
 
-    @rpc(idempotent=True)
     async def check(self, service: str = "") -> HealthStatus:
         return self._state.status(service)
 

@@ -47,7 +47,6 @@ from rpcnet._util.hidden import hides_variables
 from rpcnet._util.threads import check_run
 from rpcnet.errors import Aborted, ConfigError, DeadlineExceeded, FailedPrecondition, RpcNetError, SecurityError
 from rpcnet.events import NodeInfo
-from rpcnet.service import rpc
 
 _AT_ONCE = 32
 """How many nodes are asked concurrently."""
@@ -444,6 +443,5 @@ class KeysService(Keys):
     def __init__(self, ring_sync: Callable[[], KeyRingSync]) -> None:
         self._ring_sync = ring_sync
 
-    @rpc(idempotent=True)
     async def list(self) -> KeyListing:
         return self._ring_sync().listing()

@@ -23,7 +23,7 @@ from rpcnet._services.code import Code
 from rpcnet._services.sizes import is_small
 from rpcnet._util.threads import run_in_thread
 from rpcnet.errors import NotFound
-from rpcnet.service import ServiceDefinition, rpc
+from rpcnet.service import ServiceDefinition
 
 
 class CodeListing(Protocol):
@@ -52,12 +52,10 @@ class ReflectionService(Reflection):
     def _definitions(self) -> dict[str, ServiceDefinition]:
         return {definition.name: definition for definition in self._served()}
 
-    @rpc(idempotent=True)
     async def services(self) -> list[ServiceSummary]:
         definitions = sorted(self._definitions.values(), key=lambda definition: definition.name)
         return [ServiceSummary(service.name, service.version, sorted(service.methods)) for service in definitions]
 
-    @rpc(idempotent=True)
     async def describe(self, name: str) -> dict[str, Any]:
         # The name is "service" or "service.method". But the names of built-in services contain a dot too.
         service_name = name
@@ -76,7 +74,6 @@ class ReflectionService(Reflection):
             contract.reflected[name] = compute()  # This is quicker than starting a thread.
         return await self._cached(contract.reflected, name, compute)
 
-    @rpc(idempotent=True)
     async def describe_json(self, name: str, style: str) -> dict[str, Any]:
         # The style says how values are written as JSON. The HTTP gateway asks for this description.
         definition = self._definitions.get(name)
@@ -91,11 +88,9 @@ class ReflectionService(Reflection):
             return await contract.fetch_json_description(style)
         return await self._cached(cache, style, lambda: describe_json(definition, Style(style)))
 
-    @rpc(idempotent=True)
     async def code_digests(self) -> list[str]:
         return sorted(f"{digest:08x}" for digest in self._code())
 
-    @rpc(idempotent=True)
     async def describe_code(self, digest: str) -> dict[str, dict[str, str]]:
         for known_digest, code in self._code(also_earlier=True).items():
             if f"{known_digest:08x}" == digest:

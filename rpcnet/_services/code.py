@@ -224,6 +224,8 @@ def _own_modules(packages: set[str]) -> list[str]:
     in_packages: list[str] = []
     elsewhere: list[str] = []
     for name in list(sys.modules):
+        if name.startswith("rpcnet.") and "rpcnet" not in packages:
+            continue  # This is the quick way to skip hundreds of modules.
         path = _variables(name).get("__file__")
         if not isinstance(path, str):
             continue

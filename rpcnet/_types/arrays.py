@@ -18,7 +18,6 @@ from __future__ import annotations
 import array
 import itertools
 import operator
-import re
 import sys
 import types
 import typing
@@ -29,6 +28,7 @@ import attrs
 import msgspec
 
 from rpcnet._util.json_budget import spend_on_json
+from rpcnet._util.late_regex import compile_later
 
 from .aliases import MAX_NESTING, without_alias
 from .fields import Unsupported
@@ -58,7 +58,7 @@ _NAMES = {f"{order}{code}": name for name, code in ELEMENTS.items() if name[0] i
 """The names of the integer and float types by ``dtype.str``, such as ``float32`` for ``<f4``."""
 _END = b"\xff"
 """Ends each string in an array of strings of varying length. This byte never occurs in UTF-8."""
-_WITH_WIDTH = re.compile(r"(?:str|bytes)\[([1-9][0-9]{0,6})\]")
+_WITH_WIDTH = compile_later(r"(?:str|bytes)\[([1-9][0-9]{0,6})\]")
 """Matches the name of a type of text element with a fixed width, such as ``str[5]``."""
 
 _IS_LITTLE = sys.byteorder == "little"

@@ -29,13 +29,14 @@ import functools
 import importlib
 import inspect
 import json
-import re
 import types
 import typing
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Annotated, Any
 
 import attrs
+
+from rpcnet._util.late_regex import compile_later
 
 from .aliases import MAX_NESTING, QUALIFIERS, alias_value, is_alias
 from .fields import Unsupported
@@ -47,7 +48,7 @@ DEPENDS_DOES_NOT_RUN = (
 )
 _PARSERS = frozenset({"BeforeValidator", "PlainValidator"})
 """The validators of pydantic that get the input before pydantic has converted it."""
-_NEEDS_TEXT = re.compile(r"(must be|expected) (a )?str|convert non-string|'str' object cannot be interpreted")
+_NEEDS_TEXT = compile_later(r"(must be|expected) (a )?str|convert non-string|'str' object cannot be interpreted")
 """Matches the errors with which the standard library says that a function only takes text."""
 _CHECKS = _PARSERS | {
     *("BaseMetadata", "GroupedMetadata", "AllowInfNan", "UuidVersion", "PathType", "UrlConstraints"),

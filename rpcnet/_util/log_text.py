@@ -17,6 +17,8 @@ from urllib.parse import quote
 
 from rpcnet.errors import ConfigError
 
+from .late_regex import compile_later
+
 MAX_FIELD_CHARS = 200
 _TAKEN = frozenset(
     {
@@ -27,13 +29,13 @@ _TAKEN = frozenset(
     }
 )
 """The attributes that log records already have, which no metadata key may replace."""
-_CREDENTIAL_KEY = re.compile(
+_CREDENTIAL_KEY = compile_later(
     r"authorization|authentication|(^|_)auth$|token|secret|passw|cookie|credential|jwt|bearer|(api|access|private)_?key",
     re.IGNORECASE,
 )
-_CREDENTIAL = re.compile(r"(?i:\b(bearer|basic) +\S{8})|eyJ[\w-]{8,}(\.|$)")
+_CREDENTIAL = compile_later(r"(?i:\b(bearer|basic) +\S{8})|eyJ[\w-]{8,}(\.|$)")
 """Matches the value of an ``Authorization`` header, or a JSON Web Token."""
-_TRACEPARENT = re.compile(
+_TRACEPARENT = compile_later(
     r"(?:(00)|(?!00|ff)[0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?(1)|(?:-[!-~]{0,200})?)"
 )
 """Matches ``VERSION-TRACE-PARENT-FLAGS`` (W3C Trace Context, section 3.2). Only later versions have more fields.

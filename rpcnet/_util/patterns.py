@@ -21,17 +21,19 @@ from collections.abc import Iterable
 
 import msgspec
 
+from .late_regex import compile_later
+
 _MAX_STATES = 1000
 _MAX_STEPS = 1024
 """The size of the cache of transitions."""
 # The tokens of a pattern. An atom matches a single character: it is a class, an escape or a literal. An unsupported
 # construct, such as `(?=` or `\1`, matches no token, which is how the parser finds it. The three groups of `_REPEAT`
 # are the `n` of `{n}`, and the `m` and `n` of `{m,n}`.
-_FLAGS = re.compile(r"\(\?i\)")
-_GROUP = re.compile(r"\((?:\?(?::|P<\w+>)|(?!\?))")
-_REPEAT = re.compile(r"[*+?]|\{(?:(\d+)|(\d*),(\d*))\}")
-_ANCHOR = re.compile(r"\^|\$|\\[AZ]")
-_ATOM = re.compile(
+_FLAGS = compile_later(r"\(\?i\)")
+_GROUP = compile_later(r"\((?:\?(?::|P<\w+>)|(?!\?))")
+_REPEAT = compile_later(r"[*+?]|\{(?:(\d+)|(\d*),(\d*))\}")
+_ANCHOR = compile_later(r"\^|\$|\\[AZ]")
+_ATOM = compile_later(
     r"\[\^?\]?(?:\\.|[^\]\\])*\]|\\(?:x..|u.{4}|U.{8}|N\{[^}]*\}|0[0-7]{0,2}|[^1-9bB])|[^\\()|*+?\[]", re.DOTALL
 )
 

@@ -25,6 +25,7 @@ import click
 
 import rpcnet
 from rpcnet._net.variables import ALIASES, SECRET_VARIABLE, VARIABLES, ignored_variables, read_variable
+from rpcnet._util.late_regex import compile_later
 from rpcnet._util.text import split_words
 
 from ._parameters import option, path_type
@@ -86,10 +87,10 @@ _TAG = r"""
 
 ``%s`` is replaced below, to allow spaces in place of the comma.
 """
-_BARE_TAG = re.compile(r"(\w[\w./-]*)\s*(?:,\s*|$)", re.ASCII)
+_BARE_TAG = compile_later(r"(\w[\w./-]*)\s*(?:,\s*|$)", re.ASCII)
 """A key without a value, such as ``gpu`` in ``gpu,zone=eu``."""
-_TAG_AT_COMMAS = re.compile(_TAG % "", re.VERBOSE | re.DOTALL)
-_TAG_AT_SPACES = re.compile(_TAG % r"|\s+", re.VERBOSE | re.DOTALL)
+_TAG_AT_COMMAS = compile_later(_TAG % "", re.VERBOSE | re.DOTALL)
+_TAG_AT_SPACES = compile_later(_TAG % r"|\s+", re.VERBOSE | re.DOTALL)
 
 
 def tidy_environment() -> None:

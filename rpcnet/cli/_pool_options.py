@@ -7,9 +7,11 @@ from typing import Annotated
 
 import click
 
+from rpcnet._util.late_regex import compile_later
+
 from ._parameters import option
 
-_SIZE = re.compile(r"(\d{1,18}(?:\.\d{1,9})?) ?([KMGT])(?:I?B|I)?", re.IGNORECASE)
+_SIZE = compile_later(r"(\d{1,18}(?:\.\d{1,9})?) ?([KMGT])(?:I?B|I)?", re.IGNORECASE)
 _UNIT_BYTES = {"K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
 
 

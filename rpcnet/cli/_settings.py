@@ -32,11 +32,9 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-import tomllib
 import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from decimal import Decimal
-from difflib import get_close_matches
 from functools import cache
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
@@ -185,11 +183,14 @@ class _File:
     """
 
     def __init__(self, path: Path) -> None:
+        import tomllib  # noqa: PLC0415 - most commands have no file
+
         self._path = path
+        self._parse = tomllib.loads
         try:
             self._text = decode_text(path.read_bytes() if path.is_file() else _read_pipe(path))
             self._lines = self._text.split("\n")
-            written = tomllib.loads(self._text)
+            written = self._parse(self._text)
         except OSError as error:
             raise rpcnet.ConfigError(f"{path}: {error.strerror}") from None
         except tomllib.TOMLDecodeError as error:
@@ -266,7 +267,7 @@ class _File:
         self._table("arguments")  # This checks that it is a table.
         # Parse the file again with exact numbers, because the application may want a Decimal. `_checked_names` is only
         # needed to find a table that is spelled differently, such as `[Arguments]`.
-        table = self._checked_names(tomllib.loads(self._text, parse_float=Decimal), _KNOWN)["arguments"]
+        table = self._checked_names(self._parse(self._text, parse_float=Decimal), _KNOWN)["arguments"]
         return {
             name: str(value) if isinstance(value, Decimal) else json.dumps(value, default=_as_json)
             for name, value in table.items()
@@ -284,7 +285,7 @@ class _File:
     def tags(self) -> Iterator[tuple[str, str]]:
         """Yield the tags, with their values as they are written: ``version = 1.10`` must not become "1.1"."""
         self._table("tags")  # This checks that it is a table.
-        written = tomllib.loads(self._text, parse_float=str)  # Parse the file again, and keep floats as text.
+        written = self._parse(self._text, parse_float=str)  # Parse the file again, and keep floats as text.
         yield from self._flat(self._checked_names(written, _KNOWN)["tags"])
 
     def _flat(self, table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
@@ -305,8 +306,8 @@ class _File:
         key = origin[-1]
         assignment = rf"{re.escape(key)}[\"']?[ \t]*=[ \t]*([^#\n]+)"  # The group is the text from `=` to a comment.
         for written in re.findall(assignment, self._text, re.IGNORECASE):
-            with contextlib.suppress(tomllib.TOMLDecodeError):
-                if tomllib.loads(f"value = {written}")["value"] == value:
+            with contextlib.suppress(ValueError):  # The text is not valid TOML.
+                if self._parse(f"value = {written}")["value"] == value:
                     return str(written).strip()
         return str(value).lower() if isinstance(value, bool) else str(value)
 
@@ -384,6 +385,8 @@ class _File:
         for written, value in table.items():
             name = _normalized(written)
             if name not in known:  # Suggest the right table, or a similar name, or else list all names.
+                from difflib import get_close_matches  # noqa: PLC0415 - only an error needs it
+
                 if place := _places().get(name):
                     hint = f"move it {place}"
                 elif similar := get_close_matches(name, known, 1):

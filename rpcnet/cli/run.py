@@ -38,7 +38,6 @@ import click
 import trio
 
 import rpcnet
-from rpcnet._json.app_arguments import converted_arguments
 from rpcnet._net.variables import MIDDLEWARE_VARIABLES, ReadVariables
 from rpcnet._processes.exit_limit import exit_limit
 from rpcnet._services.application import (
@@ -57,7 +56,6 @@ from rpcnet._util.logs import configure_logs
 from ._arguments import ArgumentSource
 from ._hangup import release_hangup, reloading_on_hangup
 from ._node_options import NodeOptions, running_node
-from ._own_server import check_own_server
 from ._parameters import argument, option
 from ._pool_options import KillAfterOption, MaxCallsJitterOption, MaxCallsOption, MaxMemoryOption, WorkersOption
 from ._request_options import (
@@ -223,8 +221,12 @@ async def _serve(
     """
     # With worker processes, the pool already has the arguments.
     arguments: Arguments = Hidden({}) if has_workers else source.at_start
+    if arguments.reveal():
+        from rpcnet._json.app_arguments import converted_arguments  # noqa: PLC0415 - only arguments need it
+
+        arguments = converted_arguments(application, imported(), arguments)
     # If the application is a class or a function, this calls it with the arguments.
-    created = await make_application(application, imported(), converted_arguments(application, imported(), arguments))
+    created = await make_application(application, imported(), arguments)
     if isinstance(created, list):
         # `make_application` returns a list for anything but a server. It has services and pools, which need a node.
         middleware_lists = [] if has_workers else _middleware_for(context, application, created, requests)
@@ -239,6 +241,8 @@ async def _serve(
         warn_of_other_variables(context, reads=["RPCNET_NODE"])  # No option reads it, but health probes need it.
     else:
         # The application is a node or a server with settings of its own.
+        from ._own_server import check_own_server  # noqa: PLC0415 - most applications are services
+
         check_own_server(context, options, requests, application, created)
         # The application may have read the other variables itself, and passed them to its server. But middleware may
         # be what authenticates callers, so a late setting of it is always an error.

@@ -16,13 +16,12 @@ The rules of this file:
 from __future__ import annotations
 
 import math
-from statistics import median
 
 import msgspec
 
 from rpcnet._util.bounded_dict import BoundedDict
 
-_SAMPLES = 7  # The usual duration is updated with the median of this many calls.
+_SAMPLES = 7  # The usual duration is updated with the median of this many calls, which is an odd number.
 _IN_A_ROW = 3
 _SLOW_FACTOR = 2.0  # A call is slow if it takes this many times the usual duration, plus the margin in seconds.
 _SLOW_MARGIN = 0.01
@@ -43,7 +42,7 @@ class _Usual(msgspec.Struct, eq=False):
     def add(self, seconds: float, now: float) -> None:
         self.samples.append(seconds)
         if len(self.samples) == _SAMPLES:
-            latest = median(self.samples)
+            latest = sorted(self.samples)[_SAMPLES // 2]  # The median; importing `statistics` would slow the start.
             # Start at the median if there is no estimate yet, or if it is 0, from which it could never rise.
             before = latest if self.seconds in (0.0, math.inf) else self.seconds
             # Go half of the way to the new median, but limit the rise by the time that has passed.

@@ -10,10 +10,11 @@ The rules of this file:
 from __future__ import annotations
 
 import datetime as dt
-import re
+
+from rpcnet._util.late_regex import compile_later
 
 _ZERO = dt.timedelta(0)
-_DURATION = re.compile(
+_DURATION = compile_later(
     r"([+-]?)P(?=.)(?:([0-9]+)D)?(?:T(?=.)(?:([0-9]+)H)?(?:([0-9]+)M)?(?:([0-9]+)(?:\.([0-9]{1,6}))?S)?)?"
 )
 """The groups are the sign, days, hours, minutes, seconds and fraction. ``(?=.)`` rejects a final ``P`` or ``T``."""

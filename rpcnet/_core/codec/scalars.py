@@ -34,7 +34,6 @@ import decimal
 import enum
 import functools
 import operator
-import re
 import uuid
 from collections.abc import Callable
 from typing import Any, cast
@@ -59,6 +58,7 @@ from rpcnet._types.levels import PLAIN_TYPES, Annotation, sent_literal, show
 from rpcnet._types.models import explain
 from rpcnet._types.text_types import TextType, text_type
 from rpcnet._types.time_zones import read_zoned
+from rpcnet._util.late_regex import compile_later
 
 from .bulky import Bulky, paced
 from .cbor import MessageSizer
@@ -111,7 +111,7 @@ class Mismatch(Exception):
         return self
 
 
-_WORD = re.compile(r"\w+")
+_WORD = compile_later(r"\w+")
 
 
 def _full_name(kind: type) -> str:

@@ -37,7 +37,6 @@ The rules of this file:
 from __future__ import annotations
 
 import math
-import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
@@ -48,6 +47,7 @@ import attrs
 import cbor2
 
 from rpcnet._types.arrays import ALL_ELEMENTS, ELEMENTS, TEXT_ELEMENTS, TypedArray, count_texts, is_array, pack_array
+from rpcnet._util.late_regex import compile_later
 
 from .buffer_copies import unchanging
 from .ownership import owned_buffers
@@ -75,7 +75,7 @@ _NUMBERS = {code: name for name, code in reversed(ELEMENTS.items())}
 
 Several types share a code: ``bool`` is sent as ``u1`` too. In reversed order, the first type in ``ELEMENTS`` wins.
 """
-_UNIT = re.compile(r"(?:datetime64|timedelta64)(?:\[[1-9]?[0-9]{0,8}(?:Y|M|W|D|h|m|s|ms|us|ns|ps|fs|as)\])?")
+_UNIT = compile_later(r"(?:datetime64|timedelta64)(?:\[[1-9]?[0-9]{0,8}(?:Y|M|W|D|h|m|s|ms|us|ns|ps|fs|as)\])?")
 """Matches the names of numpy's dates and durations, with their unit."""
 
 

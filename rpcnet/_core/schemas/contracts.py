@@ -27,7 +27,6 @@ import functools
 import hashlib
 import json
 import keyword
-import re
 import types
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
@@ -37,6 +36,7 @@ import attrs
 from rpcnet._core.codec.method_codec import MethodCodec, compile_service
 from rpcnet._core.codec.native import Engine
 from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet._util.late_regex import compile_later
 from rpcnet.errors import ApplicationError, ConfigError, Status
 from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition, Shape
 
@@ -217,7 +217,7 @@ def use_contract(contract: Contract) -> None:
     _keep(contract)
 
 
-_NAME = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,99}")
+_NAME = compile_later(r"[A-Za-z][A-Za-z0-9_]{0,99}")
 
 
 def described_service(description: Mapping[str, Any]) -> type:

@@ -12,9 +12,10 @@ from importlib.util import find_spec
 import msgspec
 
 from rpcnet._net.addresses import Address, check_setting, parse_address
+from rpcnet._util.late_regex import compile_later
 from rpcnet.errors import ConfigError
 
-_URL = re.compile(
+_URL = compile_later(
     r"ws(?P<tls>s?)://(?P<host>\[[\w:.]+\]|[\w.-]+)(?P<port>:\d+)?(?P<target>/[!-\"$-~]*)?", re.ASCII | re.IGNORECASE
 )
 """The path (``target``) may contain any printable ASCII character except a space and ``#``."""

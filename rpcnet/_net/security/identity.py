@@ -29,7 +29,7 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
 from random import Random
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 from urllib.parse import quote
 
 from cryptography import x509
@@ -44,7 +44,6 @@ from rpcnet._util.randomness import random_name
 from rpcnet._util.text import unquoted
 from rpcnet.errors import ConfigError, SecurityError
 
-from .certificate_files import CertificateFiles, path_of
 from .certificates import (
     MAX_KNOWN,
     MAX_NAME,
@@ -61,6 +60,9 @@ from .certificates import (
 )
 from .sealing import GossipKey
 from .secrets_file import check_strength, derive_key, read_or_create_secret
+
+if TYPE_CHECKING:
+    from .certificate_files import CertificateFiles
 
 __all__ = [
     "Credentials",
@@ -182,6 +184,8 @@ class Security(ABC):
             SecurityError: a file cannot be read, the key does not match, or the certificate has expired, has no such
                 name or is not from one of the authorities; the message names the file and the rule.
         """
+        from .certificate_files import CertificateFiles, path_of  # noqa: PLC0415 - most programs have no such files
+
         paths = (path_of(ca, "ca"), path_of(cert, "cert"), path_of(key, "key"))
         keys = None if gossip_keys is None else path_of(gossip_keys, "gossip_keys")
         return _Files(CertificateFiles(*paths, keys, now=time.time()))

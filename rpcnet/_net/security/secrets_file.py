@@ -25,7 +25,6 @@ from __future__ import annotations
 import codecs
 import math
 import os
-import re
 import secrets
 import stat
 import string
@@ -36,6 +35,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from rpcnet._util.late_regex import compile_later
 from rpcnet._util.text import decode_text, unquoted
 from rpcnet.errors import SecurityError
 
@@ -54,7 +54,7 @@ _LOWER = frozenset(string.ascii_lowercase)
 _UPPER = frozenset(string.ascii_uppercase)
 _BASE64 = _DIGITS | _LOWER | _UPPER | frozenset("+/-_=")
 _OTHER_CHARACTERS = 33  # The printable ASCII characters that are neither letters nor digits.
-_KEY_TEXT = re.compile(r"-----BEGIN|LS0tLS1CRUdJT|[A-Za-z0-9+/]{38,}=(?![\w/.])")
+_KEY_TEXT = compile_later(r"-----BEGIN|LS0tLS1CRUdJT|[A-Za-z0-9+/]{38,}=(?![\w/.])")
 """Matches a key: PEM, PEM encoded as base64, or a gossip key.
 
 A gossip key has 43 characters before its ``=``. Fewer are accepted, because ``Path`` merges slashes that follow each

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import re
 from typing import Any, NoReturn
 
 import cbor2
@@ -29,6 +28,7 @@ import trio
 from rpcnet._core.codec.cbor import CBOR_ERRORS, reader, reason
 from rpcnet._core.membership.members import MAX_BOOT_ID, MAX_INCARNATION, MAX_NAME_CHARS, is_address
 from rpcnet._net.ports import Environment
+from rpcnet._util.late_regex import compile_later
 
 log = logging.getLogger("rpcnet.membership")
 
@@ -41,7 +41,7 @@ _HEAD = b"\xa3" + cbor2.dumps(_WHAT)
 """How every snapshot file begins: a CBOR map of three entries, and its first key."""
 _CHECKSUM_BYTES = 16
 _READ_TIMEOUT = 10.0
-_ID_RULE = re.compile(r"[0-9a-f]{32}")
+_ID_RULE = compile_later(r"[0-9a-f]{32}")
 _read = reader(max_depth=8, other_keys=False)
 
 
