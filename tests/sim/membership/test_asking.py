@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import msgspec
+import attrs
 import pytest
 import trio
 from _user_messages import Listener, fails_first, listeners, set_loss
@@ -122,7 +122,7 @@ def test_each_node_can_answer_an_open_query_once() -> None:
                 await node.respond(question, b"mine")
                 with pytest.raises(rpcnet.FailedPrecondition, match="was already answered"):
                     await node.respond(question, b"again")
-            foreign = msgspec.structs.replace(question, number=77)
+            foreign = attrs.evolve(question, number=77)
             with pytest.raises(rpcnet.FailedPrecondition, match="was not sent to this node"):
                 await node.respond(foreign, b"x")
             with pytest.raises(rpcnet.ConfigError, match="must be a QueryReceived"):
