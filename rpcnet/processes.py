@@ -9,7 +9,6 @@ from __future__ import annotations
 import io
 import logging
 import math
-import pickle
 from collections.abc import Callable, Mapping, Sequence
 from types import FunctionType
 from typing import Any, Literal
@@ -17,7 +16,6 @@ from typing import Any, Literal
 import attrs
 
 from ._services.application import ApplicationConfigError, split_name
-from ._services.inheritance import Inheritance
 from ._services.scripts import MAIN, Script, lost_roots, name_of_class, running_script
 from ._util.checks import is_number, is_whole_number
 from ._util.hidden import Hidden, hides_variables
@@ -159,6 +157,8 @@ class ProcessPool:
         referenced = self._set_arguments({} if arguments is None else arguments)
         is_given_by_name = isinstance(app, str)
         script = _needed_script(apps, [] if is_given_by_name else referenced)
+        from ._services.inheritance import Inheritance  # noqa: PLC0415 - every node imports this module
+
         self._inheritance = Inheritance.of_this_program(script, with_warning_filters=self._passes_warning_filters)
         """The state of this program that the processes adopt, such as its script and ``sys.argv``."""
         self._roots = [] if is_given_by_name else lost_roots([*apps, *(str(value.__module__) for value in referenced)])
@@ -204,6 +204,8 @@ def _needed_script(apps: list[str], referenced: list[Any]) -> Script | None:
 def _pickled(arguments: object) -> tuple[Hidden[bytes], list[Any]]:
     """Return the pickle of a pool's arguments, and the classes and functions that the pickle refers to by name."""
     referenced: list[Any] = []
+
+    import pickle  # noqa: PLC0415 - every node imports this module
 
     class Pickler(pickle.Pickler):
         def reducer_override(self, value: object) -> Any:

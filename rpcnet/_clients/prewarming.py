@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
-import attrs
 import msgspec
 import trio
 
@@ -43,8 +42,7 @@ class ConnectionPrewarmer(msgspec.Struct, frozen=True, eq=False):
         return sum(self.endpoint.session(*key) is not None for key in wanted)
 
 
-@attrs.frozen(eq=False, kw_only=True)
-class WarmBlock:
+class WarmBlock(msgspec.Struct, frozen=True, eq=False, kw_only=True):
     """Keeps connections to the workers of one service open."""
 
     prewarmer: ConnectionPrewarmer
@@ -59,7 +57,7 @@ class WarmBlock:
     """Seconds without events after which the connections are checked; less than the idle timeout."""
     salt: int
     """Makes different clients choose different workers."""
-    _dialling: set[str] = attrs.field(factory=set, init=False)
+    _dialling: set[str] = msgspec.field(default_factory=set)
     """The ids of the workers that are being dialled."""
 
     @asynccontextmanager

@@ -28,7 +28,7 @@ Coordinates = tuple[float, float, float, float]
 # --- from the failure detector to membership
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class ProbeDue(Signal):
     """Send a PING to ``node_id`` now and, if ``helpers`` is not empty, ask each of them to ping it too."""
 
@@ -50,7 +50,7 @@ class ProbeDue(Signal):
         return self.seq
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class Suspicion(Signal):
     """This node's own probes of ``node_id`` failed; also sent when it confirms another node's suspicion."""
 
@@ -62,7 +62,7 @@ class Suspicion(Signal):
     """Whether its host reported that the port is closed, which a paused process would keep open."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class Verdict(Signal):
     """The suspicion of ``node_id`` was not refuted in time: declare it failed."""
 
@@ -74,7 +74,7 @@ class Verdict(Signal):
     """Whether this node is cut off, and lists the member as failed only for itself, whatever its incarnation."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class ProbesSlowed(Signal):
     """The failure detector would notice a partition late now, because of repeated stalls or of many joining nodes."""
 
@@ -82,7 +82,7 @@ class ProbesSlowed(Signal):
     """Whether the cause is that many nodes are joining at once."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class IsolationEnded(Signal):
     """After ``SelfIsolated``, the failure detector reaches other members again, or has given up the silent ones."""
 
@@ -92,7 +92,7 @@ class IsolationEnded(Signal):
     is_droppable: ClassVar[bool] = False
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class OwnVitals(Signal):
     """The state of this node: its network coordinates, the stalls of its event loop, and its packet loss."""
 
@@ -106,7 +106,7 @@ class OwnVitals(Signal):
 # --- from membership to the failure detector
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class ProbeAnswered(Signal):
     """An ACK arrived for probe ``seq``."""
 
@@ -122,7 +122,7 @@ class ProbeAnswered(Signal):
         return self.seq
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class ProbeNacked(Signal):
     """A helper got no answer either, which also shows that the helper itself is alive and reachable."""
 
@@ -133,33 +133,33 @@ class ProbeNacked(Signal):
     """Whether the helper was informed that the port is closed."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class ProbeRefused(Signal):
     """The host of ``node_id`` reports that its port is closed (ICMP port unreachable)."""
 
     node_id: str
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class DeathConfirmed(Signal):
     """The process of a failed node has ended: its host reports a closed port, or another node uses the port."""
 
     node_id: str
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class AddressRefused(Signal):
     """Other nodes hear this node, but the port at its address is closed, or datagrams to it vanish."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class NewsAgeMeasured(Signal):
     """An update that was news to this node was ``age`` seconds old: a sample of how fast gossip spreads."""
 
     age: float
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class VitalsHeard(Signal):
     """Gossip has brought what a node reports about itself: its coordinates, and the stalls of its event loop."""
 
@@ -168,21 +168,21 @@ class VitalsHeard(Signal):
     stall: float
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class SuspectHeard(Signal):
     """A suspect has sent a ping, but has not refuted the suspicion yet."""
 
     node_id: str
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class LeaseExpired(Signal):
     """A member's *lease* has expired: no sign of its life has arrived for so long that it should be probed now."""
 
     node_id: str
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class Accused(Signal):
     """A node (``accuser``, possibly this one) suspects ``node_id``; sent once per accuser and accusation."""
 
@@ -202,7 +202,7 @@ class Accused(Signal):
 # --- from the RPC server
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class LoadChanged(Signal):
     """The load of this node differs from what it last reported."""
 
@@ -210,14 +210,14 @@ class LoadChanged(Signal):
     """The calls in flight, rounded as in ``_core/membership/load_gossip.py``."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class PeerHeard(Signal):
     """An authenticated packet of ``node_id`` arrived on a connection, which proves directly that it is alive."""
 
     node_id: str
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class PeerUnreachable(Signal):
     """Calls to ``node_id`` fail because no connection can be opened, even if its datagrams arrive."""
 
@@ -225,7 +225,7 @@ class PeerUnreachable(Signal):
     reason: str
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class Stalled(Signal):
     """The event loop was blocked for ``seconds``, by ``handler`` if that is known."""
 
@@ -236,7 +236,7 @@ class Stalled(Signal):
 # --- from the registry to the RPC server
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class RegistryChanged(Signal):
     """The registry has posted a new snapshot, in which keys may have other owners."""
 
@@ -244,14 +244,14 @@ class RegistryChanged(Signal):
 # --- from the node
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class SeedsResolved(Signal):
     """The current addresses of the seeds; they are tried periodically while nodes are missing."""
 
     addresses: tuple[str, ...]
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class QueryCancelled(Signal):
     """The application no longer waits for the answers to its query ``number``."""
 
@@ -265,7 +265,7 @@ class QueryCancelled(Signal):
 # --- commands from the node to membership, and their results; see ``_tasks/channels/commands.py``
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class UpdateRecord(Command[None]):
     """Change what this node publishes about itself; None leaves a value unchanged."""
 
@@ -273,12 +273,12 @@ class UpdateRecord(Command[None]):
     services: tuple[str, ...] | None = None
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class Leave(Command[None]):
     """Announce to the cluster that this node leaves."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class Publish(Command[None]):
     """Send an event of the application to every node."""
 
@@ -298,7 +298,7 @@ class QueryOutcome:
     """The answers by node id."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class Ask(Command[QueryOutcome]):
     """Send a query of the application to every node whose tags match. The result follows when the query ends."""
 
@@ -312,7 +312,7 @@ class Ask(Command[QueryOutcome]):
     """Trio time after which answers are ignored."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class Respond(Command[None]):
     """Answer a query of another node, or of this one."""
 

@@ -86,6 +86,7 @@ from .capture import Capture, Captured, Failed, Later, captured_inside
 from .drain import Drain
 from .errors import for_all_callers, leading_error, note_failure
 from .handlers import Invoke
+from .running_batch import RunningBatch
 from .shedding import DRAINING, no_thread, overloaded
 from .timeouts import HandlerTimeouts
 
@@ -125,7 +126,7 @@ class _Member:
 
 
 @attrs.define(eq=False)
-class _Batch:
+class _Batch(RunningBatch):
     """The calls that run together.
 
     A batch sees the context variables of none of its calls. Instead, this object stands in for a call in the variable
@@ -149,6 +150,17 @@ class _Batch:
     def affinity(self) -> Affinity | None:
         """The routing key of its calls, which is the same for all of them."""
         return self.members[0].call.affinity if self.members else None
+
+    def stepping_aside(self) -> AbstractAsyncContextManager[None]:
+        return self.batcher.stepping_aside(self)
+
+    def note_load_error(self, arguments: Hashable, error: BaseException) -> None:
+        # The error concerns all calls if the loader has no other arguments than the key, as for a missing model.
+        key = self.members[0].key
+        key_type = key[0] if isinstance(key, tuple) else None  # A method without a key has None.
+        values = cast("tuple[object, ...]", arguments)
+        if all(type(value) is key_type and _exact(value) == key for value in values):
+            self.common_error = error
 
     def columns(self) -> list[list[object]]:
         """Return a list of values for each parameter: calls with ``(1, "a"), (2, "b")`` give ``[1, 2], ["a", "b"]``."""
@@ -532,25 +544,6 @@ class Batcher:
             log.error("%s", error.message, extra={"method": self._method.full_name})  # noqa: TRY400 - no user code
             batch.common_error = error
             raise
-
-
-def while_batch_is_blocked(call: object) -> AbstractAsyncContextManager[None]:
-    """Return a context manager inside which ``call`` steps aside if it is a batch. Otherwise it does nothing."""
-    return call.batcher.stepping_aside(call) if isinstance(call, _Batch) else nullcontext()
-
-
-def noted_for_batch(call: object, arguments: Hashable, error: BaseException) -> BaseException:
-    """Return the error of a ``@loaded`` method. If ``call`` is a batch, first note whether it concerns all its calls.
-
-    That is so if the method has no other ``arguments`` than the key of the batch, as for a model that does not exist.
-    """
-    if isinstance(call, _Batch):
-        key = call.members[0].key
-        key_type = key[0] if isinstance(key, tuple) else None  # A method without a key has None.
-        values = cast("tuple[object, ...]", arguments)
-        if all(type(value) is key_type and _exact(value) == key for value in values):
-            call.common_error = error
-    return error
 
 
 def _exact(key: object) -> Hashable:

@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import math
 
-import attrs
+import msgspec
 import trio
 
 _TIME_TO_ANSWER = 0.05
 """Seconds that must remain after a handler has ended, to send its answer."""
 
 
-@attrs.define(eq=False)
-class Drain:
+class Drain(msgspec.Struct, eq=False):
     """The drain of one server. In a worker process, this describes the drain of the node that owns the process."""
 
     own_name: str = ""

@@ -16,7 +16,6 @@ The rules of this file:
 from __future__ import annotations
 
 import logging
-import re
 import sys
 from collections.abc import Iterator
 from contextvars import copy_context
@@ -25,6 +24,7 @@ from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._middleware.middleware import sole_error
 from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._util.context import served_call
+from rpcnet._util.late_regex import compile_later
 from rpcnet.errors import (
     ApplicationError,
     CallCancelled,
@@ -48,7 +48,7 @@ _TRUE_FOR_ALL = (
     Status.CANCELLED,
 )
 """The statuses that only say that the work was not done. They claim nothing about an input, and govern retries."""
-_WRONG_TYPE = re.compile(
+_WRONG_TYPE = compile_later(
     r": (returned the wrong type: result(?:\.\w+|\[[^]]*\])*)(: expected [^;:]+?, got [A-Za-z_][\w.]*)?"
     r"|: (returned an unsupported value: result.{,500})"
 )

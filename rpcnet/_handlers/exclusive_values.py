@@ -50,8 +50,8 @@ from rpcnet._util.error_copies import copy_of_error
 from rpcnet._util.threads import check_thread, in_asyncio_task, run_from_thread, run_with_portal
 from rpcnet.errors import DeadlineExceeded, ResourceExhausted, Unavailable
 
-from .batcher import noted_for_batch, while_batch_is_blocked
 from .errors import is_or_has
+from .running_batch import noted_for_batch, while_batch_is_blocked
 from .shedding import DEFAULT_QUEUE_TIMEOUT
 from .threads.limiter import ThreadLimiter
 

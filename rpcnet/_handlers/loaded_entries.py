@@ -24,7 +24,7 @@ from collections.abc import Callable, Hashable, Iterable
 from types import TracebackType
 from typing import Any, Protocol
 
-import attrs
+import msgspec
 import trio
 
 _SHORTEST_QUANTUM = 1.0
@@ -45,8 +45,7 @@ class EntryCache(Protocol):
         """End the pause of a value."""
 
 
-@attrs.define(eq=False)
-class Use:
+class Use(msgspec.Struct, eq=False):
     """A block that uses a value, or waits for it."""
 
     entry: Entry
@@ -64,8 +63,7 @@ class Use:
         return entry if entry is not None and entry.settled.is_set() and not entry.is_closed else None
 
 
-@attrs.define(eq=False)
-class Entry:
+class Entry(msgspec.Struct, eq=False):
     """A value, from the first call that wants it until it is closed.
 
     The cache in ``loaded_values.py`` moves an entry through these states::
@@ -85,7 +83,7 @@ class Entry:
     key: Hashable
     start: Callable[[], Any]
     """Calls the loading method with the arguments of this key."""
-    uses: dict[Use, None] = attrs.field(factory=dict)
+    uses: dict[Use, None] = msgspec.field(default_factory=dict)
     """The current uses, as an ordered set."""
     value: Any = None
     load_seconds: float = 0.0
@@ -95,7 +93,7 @@ class Entry:
     is_ending: bool = False
     """Whether it is being closed or has failed, so that further calls need a new entry."""
     is_closed: bool = False
-    paused_for: set[EntryCache] = attrs.field(factory=set)
+    paused_for: set[EntryCache] = msgspec.field(default_factory=set)
     """The caches that have paused the value: its own, or the caches of values that it holds. Empty if none has."""
     quantum_begun: float = 0.0
     """When the value was opened, or its last pause was given up."""
@@ -106,13 +104,13 @@ class Entry:
     error: BaseException | None = None
     traceback: TracebackType | None = None
     """The traceback of the error at the moment when the load failed."""
-    placed: trio.Event = attrs.field(factory=trio.Event)
+    placed: trio.Event = msgspec.field(default_factory=trio.Event)
     """Set when the value has got one of the cache's ``max_items`` places, or never will."""
-    settled: trio.Event = attrs.field(factory=trio.Event)
+    settled: trio.Event = msgspec.field(default_factory=trio.Event)
     """Set when the value is open, or never will be."""
-    changed: trio.Event = attrs.field(factory=trio.Event)
+    changed: trio.Event = msgspec.field(default_factory=trio.Event)
     """Wakes the task of the value, when the value has become unused or is to be closed."""
-    scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
+    scope: trio.CancelScope = msgspec.field(default_factory=trio.CancelScope)
     """Cancels the load if the node stops, or the task of a value that is given up."""
     abandoned: object = None
     """The context manager of a loading method that is a generator. A thread that has outlived its node may still use

@@ -79,10 +79,10 @@ from rpcnet.errors import DeadlineExceeded, ResourceExhausted, StatusError, Unav
 from rpcnet.service import ServiceDefinition
 
 from .abandoning import CLEANUP_TIMEOUT
-from .batcher import noted_for_batch, while_batch_is_blocked
 from .errors import is_or_has
 from .loaded_entries import Entry, Use, choose_to_pause
 from .reloads import Reloads
+from .running_batch import noted_for_batch, while_batch_is_blocked
 from .threads.limiter import ThreadLimiter
 from .value_collector import SLOW_LOAD, ValueCollector, may_have_cycle
 

@@ -14,15 +14,14 @@ from logging import LogRecord
 from pathlib import Path
 from typing import Any, Protocol, TypeAlias
 
-import attrs
+import msgspec
 
 from .middleware import Middleware
 
 Layers: TypeAlias = tuple[Middleware[Any], ...]
 
 
-@attrs.define(eq=False)
-class Instruments:
+class Instruments(msgspec.Struct, eq=False):
     """What the extensions have attached."""
 
     middleware: Callable[[Sequence[Middleware[Any]]], Layers] = tuple

@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-import attrs
+import msgspec
 import trio
 
 from rpcnet._middleware.middleware import sole_error
@@ -55,15 +55,14 @@ class _FirstStart(trio.TaskStatus[None]):
             status.started()
 
 
-@attrs.define(eq=False)
-class Supervisor:
+class Supervisor(msgspec.Struct, eq=False):
     """Runs tasks and restarts them when they fail."""
 
     config: SupervisionConfig
     """When to give up."""
     bus: Bus
     """Has the mailboxes of the tasks, for the log."""
-    restarts: dict[str, int] = attrs.field(factory=dict)
+    restarts: dict[str, int] = msgspec.field(default_factory=dict)
     """How often each task was restarted, by its name."""
 
     async def supervise(

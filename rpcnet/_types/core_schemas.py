@@ -48,8 +48,9 @@ All three enter inner pydantic classes. ``is_customised`` must stop at those cla
 
 from __future__ import annotations
 
+import functools
 import importlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from .pydantic_kinds import has_validator
@@ -369,3 +370,14 @@ def _all_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
     if isinstance(schema, (list, tuple)):
         for inner in schema:
             yield from _all_parts(inner)
+
+
+@functools.lru_cache(maxsize=1024)
+def class_parts(cls: Any) -> Sequence[Mapping[str, Any]]:
+    """Return the :func:`schema_parts` of a class."""
+    return list(schema_parts(cls.__pydantic_core_schema__))
+
+
+def has_iterators(cls: Any) -> bool:
+    """Return whether a class is one of pydantic's, and has an ``Iterable`` at any depth."""
+    return has_validator(cls) and any(part["type"] == "generator" for part in class_parts(cls))

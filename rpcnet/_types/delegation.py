@@ -41,12 +41,10 @@ import msgspec
 
 from .aliases import QUALIFIERS, alias_value, is_alias, without_alias
 from .arrays import is_array
-from .core_schemas import CoreSchema, containers_in, schema_parts
+from .core_schemas import CoreSchema, class_parts, containers_in, schema_parts
 from .fields import Delegate, Field, Model
 from .iterables import has_raw_iterator
-from .pydantic_classes import class_parts
 from .pydantic_kinds import config_of, field_reader, has_validator, is_root_model
-from .union_work import with_work_limit
 
 OPAQUE = object()
 """What :func:`without_opaque` returns if nothing is left of an annotation."""
@@ -241,6 +239,8 @@ def delegated(cls: Any, field: Field) -> Field:
     def parse(data: Any) -> Any:
         """Return the field's value for its JSON data, without running the validators of the class."""
         return adapter.validator.validate_json(to_json(data), by_name=True)
+
+    from .union_work import with_work_limit  # noqa: PLC0415 - most programs do not use pydantic
 
     # `with_work_limit` rejects data for which pydantic would need too many steps to try the members of unions.
     # A part of the type "json" is a `Json[...]`, whose text may hold further containers for `check_lengths`.

@@ -27,6 +27,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import attrs
+import msgspec
 
 from .core_schemas import CoreSchema
 from .pydantic_kinds import has_validator, is_pydantic_model
@@ -130,8 +131,7 @@ def with_limited_lists(value: Any) -> Any:
     return _Lister(MAX_ITERATED_BYTES).whole(value)
 
 
-@attrs.define
-class _Lister:
+class _Lister(msgspec.Struct):
     """Reads the iterators inside one value.
 
     :meth:`listed` walks through the value, and calls ``_read`` for each iterator. In all methods, ``name`` is the
@@ -147,7 +147,7 @@ class _Lister:
     """
 
     bytes_left: float
-    _errors: list[Exception] = attrs.field(factory=list, init=False)
+    _errors: list[Exception] = msgspec.field(default_factory=list)
     """Empty, or the error of the one iterator that has failed."""
 
     def whole(self, value: Any) -> Any:

@@ -34,10 +34,10 @@ from typing import Any
 import attrs
 import msgspec
 
+from .adapters import field_adapters
 from .delegation import with_delegates
 from .fields import EXTRA_KEY, Field, Model, Unsupported, is_default, plain_model, type_hints
-from .pydantic_classes import aliases_of, field_adapters, read_pydantic_dataclass, read_pydantic_model, reject_repeated
-from .pydantic_kinds import config_of, is_pydantic_dataclass, is_pydantic_model
+from .pydantic_kinds import aliases_of, config_of, is_pydantic_dataclass, is_pydantic_model, reject_repeated
 
 _PYDANTIC_TYPES: Mapping[str, Any] = {
     "EmailStr": str,
@@ -98,7 +98,11 @@ def _reader(cls: type) -> Callable[[Any], Model] | None:
         return _named_tuple
     if hasattr(cls, "__struct_fields__"):
         return _struct
-    return read_pydantic_model if is_pydantic_model(cls) else None
+    if not is_pydantic_model(cls):
+        return None
+    from .pydantic_classes import read_pydantic_model  # noqa: PLC0415 - most programs do not use pydantic
+
+    return read_pydantic_model
 
 
 _READ: weakref.WeakKeyDictionary[type, Model] = weakref.WeakKeyDictionary()
@@ -123,6 +127,10 @@ def read_model(cls: type) -> Model | None:
 
 def model_of(cls: type, fields: Mapping[str, Field]) -> Model:
     """Return the ``Model`` of a class of any kind, given the fields that are sent."""
+    if not is_pydantic_model(cls) and not is_pydantic_dataclass(cls):
+        return read_model(cls) or plain_model(cls, fields)
+    from .pydantic_classes import read_pydantic_dataclass, read_pydantic_model  # noqa: PLC0415 - only for pydantic
+
     # A delegated field is sent as the JSON data that pydantic writes for it. Only pydantic's classes have such fields.
     # `with_delegates` makes `build` accept that data. A pydantic dataclass is first read as a plain dataclass.
     if as_json := [name for name, field in fields.items() if field.delegate]:

@@ -32,15 +32,14 @@ Some words of this file:
 
 from __future__ import annotations
 
-import collections
 import functools
 import importlib
 import logging
 import sys
 import typing
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
-from types import SimpleNamespace, UnionType
+from types import SimpleNamespace
 from typing import Any
 
 import attrs
@@ -48,11 +47,12 @@ import msgspec
 
 from rpcnet._util.introspection import own_annotations
 
-from .core_schemas import CoreSchema, gets_input, is_foreign_validator, schema_parts
+from .adapters import Adapter, field_adapters
+from .core_schemas import CoreSchema, class_parts, gets_input, has_iterators, is_foreign_validator
 from .fields import EXTRA_KEY, UNSET_KEY, Field, Model, Unsupported, empty_object, is_default
 from .input_keys import InputKeys, copied_data, has_ambiguous_keys, input_keys
 from .iterables import with_limited_lists, with_lists
-from .pydantic_kinds import has_validator
+from .pydantic_kinds import alias_keys, aliases_of, has_validator, reject_repeated
 from .spellings import Spellings
 from .union_work import with_work_limit
 from .validator_runs import ABSENT, differences, isolated, outcome
@@ -61,8 +61,6 @@ logger = logging.getLogger("rpcnet.rpc")
 
 HIDES_NOTHING = "before 2.13, pydantic hides nothing inside an Iterable; upgrade it, or annotate a list"
 """Why the gateway refuses to write an object that has both an ``Iterable`` and hidden data."""
-_Adapter = Callable[[Any], Any]
-"""Converts the value of a field. It returns a value that needs no conversion as it is."""
 _Fields = dict[str, Any]
 _EMPTY = (list, dict, set)
 """The default factories whose result is known without calling them."""
@@ -114,29 +112,7 @@ def _extra_annotation(cls: Any) -> Any:
 
 def _accepts_aliases(infos: Mapping[str, Any]) -> bool:
     """Return whether pydantic can safely read aliases besides names: no alias is the name of another field."""
-    return all(key == name or key not in infos for name, info in infos.items() for key in _alias_keys(info))
-
-
-def _alias_keys(info: Any) -> list[Any]:
-    """Return the first key of each validation alias of a field, given its ``FieldInfo``; ``[None]`` if it has none."""
-    # An `AliasChoices` has several aliases in `choices`, and an `AliasPath` has several keys in `path`.
-    aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
-    return [getattr(alias, "path", [alias])[0] for alias in aliases]
-
-
-def aliases_of(infos: Iterable[Any]) -> frozenset[str]:
-    """Return the aliases that some fields have in requests and in responses, given their ``FieldInfo`` objects."""
-    return frozenset(key for info in infos for key in (info.serialization_alias, *_alias_keys(info)) if key)
-
-
-def reject_repeated(aliases: frozenset[str], extra: _Fields) -> None:
-    """Raise ``ValueError`` if an extra field has one of these aliases as its key.
-
-    Such an extra field usually repeats the declared field. If that hides its value in JSON, the extra field would still
-    show the value. An extra field that is None shows nothing, and is allowed.
-    """
-    if taken := [alias for alias in aliases.intersection(extra) if extra[alias] is not None]:
-        raise ValueError(f"its extra field {min(taken)!r} is the alias of a field, and would not be hidden; remove it")
+    return all(key == name or key not in infos for name, info in infos.items() for key in alias_keys(info))
 
 
 def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ()) -> Model:
@@ -250,7 +226,7 @@ class _Models:
         """Whether objects may have extra fields."""
         self._by_alias = bool(as_json) and _accepts_aliases(infos)
         """Whether pydantic is told to read aliases too, which the JSON data of a delegated field may have."""
-        self._alias_keys = frozenset(key for info in infos.values() for key in _alias_keys(info))
+        self._alias_keys = frozenset(key for info in infos.values() for key in alias_keys(info))
         """The keys with which the aliases of all fields begin."""
         self._read_aliases = self._alias_keys if self._by_alias or cls.__pydantic_custom_init__ else frozenset()
         """The aliases that pydantic would read as fields if they were in the input. Usually it is told to read only
@@ -456,18 +432,7 @@ def _takes_names(part: Mapping[str, Any]) -> bool:
 # --- iterators
 
 
-def has_iterators(cls: Any) -> bool:
-    """Return whether a class is one of pydantic's, and has an ``Iterable`` at any depth."""
-    return has_validator(cls) and any(part["type"] == "generator" for part in class_parts(cls))
-
-
 # --- code of the application in a schema
-
-
-@functools.lru_cache(maxsize=1024)
-def class_parts(cls: Any) -> Sequence[Mapping[str, Any]]:
-    """Return the :func:`schema_parts` of a class."""
-    return list(schema_parts(cls.__pydantic_core_schema__))
 
 
 @functools.lru_cache(maxsize=1024)
@@ -502,7 +467,7 @@ def _reject_imports(cls: Any) -> None:
 # Base64. Both only know a single type, and `field_adapters` extends them to containers and unions of that type.
 
 
-def _adapted(values: _Fields, adapters: Mapping[str, _Adapter]) -> _Fields:
+def _adapted(values: _Fields, adapters: Mapping[str, Adapter]) -> _Fields:
     """Return a copy of the fields in which the adapters have converted their values. Validators may modify it."""
     adapted = values.copy()
     for name, adapt in adapters.items():
@@ -511,86 +476,17 @@ def _adapted(values: _Fields, adapters: Mapping[str, _Adapter]) -> _Fields:
     return adapted
 
 
-def _adapters(infos: Mapping[str, Any], for_part: Callable[[Any], _Adapter | None]) -> dict[str, _Adapter]:
+def _adapters(infos: Mapping[str, Any], for_part: Callable[[Any], Adapter | None]) -> dict[str, Adapter]:
     """Call :func:`field_adapters` for pydantic's ``FieldInfo`` objects."""
     return field_adapters({name: info.rebuild_annotation() for name, info in infos.items()}, for_part)
 
 
-def encoders_of(cls: Any, as_json: Sequence[str] = ()) -> dict[str, _Adapter]:
+def encoders_of(cls: Any, as_json: Sequence[str] = ()) -> dict[str, Adapter]:
     """Return an encoder for each field whose input pydantic decodes, apart from the fields in ``as_json``."""
     return _adapters({name: info for name, info in cls.__pydantic_fields__.items() if name not in as_json}, _encoder)
 
 
-def field_adapters(annotations: Mapping[str, Any], for_part: Callable[[Any], _Adapter | None]) -> dict[str, _Adapter]:
-    """Return an adapter for each field whose annotation has a part that needs one, at any depth.
-
-    Args:
-        annotations: the annotation of each field.
-        for_part: returns the adapter for the values of one part of an annotation, or None if they need none.
-    """
-    adapters = {name: _adapter(annotation, for_part, ()) for name, annotation in annotations.items()}
-    return {name: adapt for name, adapt in adapters.items() if adapt is not None}
-
-
-def _adapter(annotation: Any, for_part: Callable[[Any], _Adapter | None], above: tuple[Any, ...]) -> _Adapter | None:
-    """Return the adapter for an annotation, if it needs one.
-
-    ``above`` has the annotations that enclose this one, which ends the recursion if an alias contains itself.
-    """
-    direct = for_part(annotation)
-    if direct is not None or annotation in above:
-        return direct
-    inside = functools.partial(_adapter, for_part=for_part, above=(*above, annotation))
-    origin = typing.get_origin(annotation)
-    arguments = typing.get_args(annotation)
-    if origin is typing.Annotated:
-        return inside(arguments[0])
-    for name in ("__supertype__", "__value__"):  # a NewType or an alias
-        if origin is None and hasattr(annotation, name):
-            return inside(getattr(annotation, name))
-    # The adapters for the type arguments, or None for each that needs none. The arguments of a Literal are not types.
-    inner = [] if origin is typing.Literal else [inside(argument) for argument in arguments if argument is not Ellipsis]
-    if not any(inner):
-        return None
-    if origin in (typing.Union, UnionType):
-        others = [member for member, adapt in zip(arguments, inner, strict=True) if adapt is None]
-        return functools.partial(_adapt_member, others, [adapt for adapt in inner if adapt is not None])
-    return functools.partial(_adapt_elements, [adapt or _unchanged for adapt in inner])
-
-
-def _unchanged(value: Any) -> Any:
-    return value
-
-
-def _adapt_member(others: Sequence[Any], adapters: Sequence[_Adapter], value: Any) -> Any:
-    """Adapt the value of a union with the first adapter that changes it. ``others`` are the members without one."""
-    if type(value) in others:
-        return value
-    for adapt in adapters:
-        adapted = adapt(value)
-        if adapted is not value:
-            return adapted
-    return value
-
-
-def _adapt_elements(adapters: Sequence[_Adapter], value: Any) -> Any:
-    """Return a container of the same class with adapted elements, given one adapter for each of its type arguments."""
-    if isinstance(value, collections.Counter):
-        return collections.Counter({adapters[0](key): count for key, count in value.items()})
-    if isinstance(value, dict):
-        adapted = {adapters[0](key): adapters[-1](inner) for key, inner in value.items()}
-        if isinstance(value, collections.defaultdict):
-            return collections.defaultdict(value.default_factory, adapted)
-        return collections.OrderedDict(adapted) if isinstance(value, collections.OrderedDict) else adapted
-    if type(value) is collections.deque:
-        return collections.deque(map(adapters[0], value), value.maxlen)
-    if type(value) not in (list, tuple, set, frozenset):
-        return value
-    # A tuple of fixed length has an adapter for each position. The other containers have only one.
-    return type(value)(adapters[index % len(adapters)](inner) for index, inner in enumerate(value))
-
-
-def _member(annotation: Any) -> _Adapter | None:
+def _member(annotation: Any) -> Adapter | None:
     """Return a function that finds the member of an enum, of which ``use_enum_values`` has only stored the value."""
     if typing.get_origin(annotation) is typing.Literal:
         members = [literal for literal in typing.get_args(annotation) if isinstance(literal, Enum)]
@@ -609,7 +505,7 @@ def _member(annotation: Any) -> _Adapter | None:
     return member
 
 
-def _encoder(annotation: Any) -> _Adapter | None:
+def _encoder(annotation: Any) -> Adapter | None:
     """Return a function that turns a stored value into input again, if the annotation decodes its input."""
     pydantic = importlib.import_module("pydantic")
     for mark in (annotation, *getattr(annotation, "__metadata__", ())):  # `Json` may be the type or its metadata.
@@ -622,5 +518,5 @@ def _encoder(annotation: Any) -> _Adapter | None:
     return None
 
 
-def _encoded(kind: type, encode: _Adapter, value: Any) -> Any:
+def _encoded(kind: type, encode: Adapter, value: Any) -> Any:
     return encode(value) if isinstance(value, kind) else value

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 
@@ -49,3 +49,25 @@ def field_reader(cls: Any) -> Callable[..., Any]:
     if has_deprecated_fields(cls):
         return lambda value, *name_and_default: vars(value).get(*name_and_default)
     return getattr
+
+
+def aliases_of(infos: Iterable[Any]) -> frozenset[str]:
+    """Return the aliases that some fields have in requests and in responses, given their ``FieldInfo`` objects."""
+    return frozenset(key for info in infos for key in (info.serialization_alias, *alias_keys(info)) if key)
+
+
+def alias_keys(info: Any) -> list[Any]:
+    """Return the first key of each validation alias of a field, given its ``FieldInfo``; ``[None]`` if it has none."""
+    # An `AliasChoices` has several aliases in `choices`, and an `AliasPath` has several keys in `path`.
+    aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
+    return [getattr(alias, "path", [alias])[0] for alias in aliases]
+
+
+def reject_repeated(aliases: frozenset[str], extra: Mapping[str, Any]) -> None:
+    """Raise ``ValueError`` if an extra field has one of these aliases as its key.
+
+    Such an extra field usually repeats the declared field. If that hides its value in JSON, the extra field would still
+    show the value. An extra field that is None shows nothing, and is allowed.
+    """
+    if taken := [alias for alias in aliases.intersection(extra) if extra[alias] is not None]:
+        raise ValueError(f"its extra field {min(taken)!r} is the alias of a field, and would not be hidden; remove it")

@@ -24,7 +24,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from .constraints import is_field_info
-from .pydantic_classes import class_parts
+from .core_schemas import class_parts
 from .pydantic_kinds import has_validator, is_pydantic_model
 
 

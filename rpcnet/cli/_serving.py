@@ -37,10 +37,10 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, TypeGuard
 
-import attrs
 import click
+import msgspec
 import trio
 
 import rpcnet
@@ -106,7 +106,7 @@ async def serve(
         SystemExit: a signal handler of the application has raised it. It is raised here after the server has stopped.
     """
     start_default_log()
-    if isinstance(server, (rpcnet.Node, rpcnet.Server)):
+    if _is_ours(server):
         # Tell the node that a command runs it. It is then more patient with seeds that are still starting, for example.
         # `_assembly` is the private object that holds the parts of a node.
         assembly = server._assembly  # noqa: SLF001 - the command is part of the package
@@ -145,8 +145,7 @@ def _extra_leave_seconds(server: Server) -> float:
     return max(server.config.leave_timeout - rpcnet.NodeConfig().leave_timeout, 0.0)
 
 
-@attrs.define(eq=False)
-class _Serving:
+class _Serving(msgspec.Struct, eq=False):
     """The state of one server, from its start to its end. The first fields are the arguments of :func:`serve`.
 
     Once the server has been entered, ``_serve`` waits for ``_stop_requested``. There are four reasons to stop::
@@ -171,22 +170,22 @@ class _Serving:
     serve_metrics: Callable[..., Awaitable[None]] | None
     """The task that answers Prometheus; None without ``--metrics``."""
     exits_on_new_address: bool = False
-    signal_exit: SignalExit = attrs.field(factory=SignalExit, init=False)
+    signal_exit: SignalExit = msgspec.field(default_factory=SignalExit)
     """Delays a ``sys.exit`` in a signal handler of the application until the server has stopped."""
-    _scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
+    _scope: trio.CancelScope = msgspec.field(default_factory=trio.CancelScope)
     """Cancels the start of the server."""
-    _stop_requested: trio.Event = attrs.field(factory=trio.Event, init=False)
+    _stop_requested: trio.Event = msgspec.field(default_factory=trio.Event)
     """Set for each of the reasons above."""
-    _signal: signal.Signals | None = attrs.field(default=None, init=False)
+    _signal: signal.Signals | None = None
     """The signal that has requested the stop; None if the stop has another reason."""
-    _entered: trio.Event = attrs.field(factory=trio.Event, init=False)
+    _entered: trio.Event = msgspec.field(default_factory=trio.Event)
     """Set when the server's block has been entered. From then on, a signal no longer cancels ``_scope``."""
-    _is_drained: bool = attrs.field(default=True, init=False)
+    _is_drained: bool = True
     """False while calls are being drained, and afterwards if some of them did not finish in time."""
-    _wants_restart: bool = attrs.field(default=False, init=False)
+    _wants_restart: bool = False
     """Whether the node stops in order to choose its address again."""
-    was_told_to_leave: bool = attrs.field(default=False, init=False)
-    _has_lost_work: Callable[[], bool] = attrs.field(factory=watch_lost_work, init=False)
+    was_told_to_leave: bool = False
+    _has_lost_work: Callable[[], bool] = msgspec.field(default_factory=watch_lost_work)
 
     @property
     def exit_code(self) -> int:
@@ -229,7 +228,7 @@ class _Serving:
 
     def _wait_for_services(self) -> None:
         """Lift the time limit for the exit of the services, which may be saving their data."""
-        if isinstance(self.server, (rpcnet.Node, rpcnet.Server)):
+        if _is_ours(self.server):
             self.server._assembly.waits_for_services = True  # noqa: SLF001 - the command is part of the package
 
     async def _serve(self, metrics: str | None) -> None:
@@ -305,7 +304,7 @@ class _Serving:
     async def _drain(self) -> None:
         """Drain the server for at most ``drain_timeout``, and note whether all calls have finished."""
         self._is_drained = False
-        if isinstance(self.server, (rpcnet.Node, rpcnet.Server)):
+        if _is_ours(self.server):
             # The drain timeout counts from now, so the end of the block does not wait for calls a second time.
             self.server._assembly.begin_stop()  # noqa: SLF001 - the command is part of the package
         with trio.move_on_after(self.drain_timeout):
@@ -324,7 +323,7 @@ class _Serving:
     async def notify_starting(self) -> None:
         """Print that the services are still being entered, if that takes long."""
         await trio.sleep(_SLOW_START)
-        if isinstance(self.server, (rpcnet.Node, rpcnet.Server)) and self.server.health.is_starting:
+        if _is_ours(self.server) and self.server.health.is_starting:
             self._say("starting: live, but not ready until the services have started", "starting")
 
     def _notify_ready(self, metrics: str | None) -> None:
@@ -491,3 +490,8 @@ def _watchdog_interval() -> float:
     if not is_for_this_process or not microseconds.isdecimal() or int(microseconds) == 0:
         return math.inf
     return int(microseconds) / 1e6 / 2
+
+
+def _is_ours(server: object) -> TypeGuard[rpcnet.Node | rpcnet.Server]:
+    """Return whether an object is a node or a server. For a node, this does not import ``Server``."""
+    return isinstance(server, rpcnet.Node) or isinstance(server, rpcnet.Server)  # noqa: SIM101

@@ -33,8 +33,8 @@ from importlib.util import cache_from_source
 from pathlib import Path
 from typing import Annotated, Any
 
-import attrs
 import click
+import msgspec
 import trio
 
 import rpcnet
@@ -357,8 +357,7 @@ async def _run_and_reload(arguments: Sequence[str]) -> int:
     return code
 
 
-@attrs.define(eq=False)
-class _Supervisor:
+class _Supervisor(msgspec.Struct, eq=False):
     """Runs the command in a child process for ``--reload``, and restarts the child when files change.
 
     * An old child drains and ends before the next child starts, so that the port is free. After a changed file, the
@@ -384,9 +383,9 @@ class _Supervisor:
     _process: trio.Process | None = None
     _is_over: bool = False
     """Whether a signal has arrived, so that the child is not started again."""
-    _end_requested: trio.Event = attrs.field(factory=trio.Event)
+    _end_requested: trio.Event = msgspec.field(default_factory=trio.Event)
     """Set when the present child should end, because of a changed file or a signal. Each child gets a new event."""
-    _changed_files: set[str] = attrs.field(factory=set)
+    _changed_files: set[str] = msgspec.field(default_factory=set)
     """The paths of the files that have changed since the present child was started."""
 
     async def forward_signals(self, signals: AsyncIterator[int]) -> None:

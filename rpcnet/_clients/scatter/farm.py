@@ -31,7 +31,6 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import NamedTuple, Protocol
 
-import attrs
 import msgspec
 
 from rpcnet._clients.targets import Target
@@ -96,13 +95,12 @@ class _Caller(CodeCaller, Protocol):
     def has_backlog(self, target: Target) -> bool: ...
 
 
-@attrs.define(eq=False)
-class Farm:
+class Farm(msgspec.Struct, eq=False):
     """The stages of one ``scatter``, and what its window and its callers tell each other."""
 
     on_change: Callable[[], object] | None = None
     """Called in the thread of a caller when ``supply`` may have changed; None once the ``scatter`` has ended."""
-    supply: Supply | None = attrs.field(factory=Supply)
+    supply: Supply | None = msgspec.field(default_factory=Supply)
     """The sum over all stages; None while the window waits for the first connections.
 
     If a method is scattered and the window follows the farm, the window sets None. ``Stage.poll`` replaces it when the
@@ -119,9 +117,9 @@ class Farm:
     """The number of items that have been taken."""
     held_by: WaitReason | None = None
     """Why no further item may be taken now; None if one may."""
-    stages: dict[object, Stage] = attrs.field(factory=dict)
+    stages: dict[object, Stage] = msgspec.field(default_factory=dict)
     """The stages, by their caller, method and selector."""
-    code: CodeCheck = attrs.field(factory=CodeCheck)
+    code: CodeCheck = msgspec.field(default_factory=CodeCheck)
     """Warns if the workers run different code."""
 
     @property

@@ -33,12 +33,12 @@ import attrs
 
 from rpcnet._types.annotations import class_fields
 from rpcnet._types.arrays import is_array, pack_array
+from rpcnet._types.core_schemas import has_iterators
 from rpcnet._types.custom_types import CUSTOM_TYPES, custom_type_of
 from rpcnet._types.fields import EXTRA_KEY, Unsupported, empty_object
 from rpcnet._types.iterables import with_limited_lists
 from rpcnet._types.levels import COLLECTIONS, LEAF_TYPES, PLAIN_TYPES
 from rpcnet._types.models import is_model
-from rpcnet._types.pydantic_classes import has_iterators
 from rpcnet._types.pydantic_kinds import has_deprecated_fields
 from rpcnet._types.rows import ROW_STATE, empty_row, is_related_rows, is_row_class, row_problem
 

@@ -47,13 +47,13 @@ from rpcnet._types.annotations import (
 )
 from rpcnet._types.arrays import TypedArray
 from rpcnet._types.constraints import Constraint, constraints_of
+from rpcnet._types.core_schemas import has_iterators
 from rpcnet._types.custom_types import CUSTOM_TYPES, is_message_type
 from rpcnet._types.fields import Field, Model, caches_hash, is_default, read_fields
 from rpcnet._types.flags import has_own_missing
 from rpcnet._types.forms import Form
 from rpcnet._types.levels import LEAF_TYPES, PLAIN_TYPES, Annotation, sent_literal, strip
 from rpcnet._types.models import is_model, is_typed_dict, model_of, same_classes
-from rpcnet._types.pydantic_classes import has_iterators, validator_of
 from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet._types.time_zones import key_of, read_zoned
 from rpcnet._types.validation import Validation, is_pure, validation_of
@@ -235,6 +235,8 @@ class Planner:
             return None
         is_pydantic_model = model.knows_unset  # No other kind of class records which of its fields were never set.
         if is_pydantic_model:
+            from rpcnet._types.pydantic_classes import validator_of  # noqa: PLC0415 - only for pydantic
+
             validate = functools.partial(validator_of(cls), by_name=True, by_alias=False)
             # If validation would only check the types, `direct` lets the native codec create objects without it.
             direct = _direct(cls, model) if validation is Validation.TYPES else None

@@ -42,7 +42,6 @@ from typing import Any, cast
 import msgspec
 
 from rpcnet._types.models import CYCLE
-from rpcnet._types.union_work import with_shared_limit
 from rpcnet.errors import ApplicationError, Internal, InvalidArgument, ResourceExhausted, RpcNetError
 from rpcnet.service import MethodDefinition
 
@@ -104,6 +103,8 @@ class ValueCodec(ABC):
         self._sizer = method.sizer
         self._max_bytes = method.max_bytes
         if method.has_work_limit:
+            from rpcnet._types.union_work import with_shared_limit  # noqa: PLC0415 - only for pydantic
+
             # All objects in a message share one limit, or a peer could use up the limit once for each object.
             self.decode = with_shared_limit(self.decode)  # type: ignore[method-assign, assignment]
 

@@ -74,6 +74,7 @@ import math
 from collections.abc import Iterable, Mapping
 
 import attrs
+import msgspec
 
 from rpcnet._core.signals import DeathConfirmed, IsolationEnded, ProbesSlowed
 from rpcnet._core.timers import earlier
@@ -219,8 +220,7 @@ class PartitionSnapshot:
         return "too few nodes are present for its quorum strategy; start the missing ones"
 
 
-@attrs.frozen
-class _Finding:
+class _Finding(msgspec.Struct, frozen=True):
     """What a stable point would conclude from a set of lost voters."""
 
     is_partition: bool
@@ -796,7 +796,7 @@ class PartitionMachine:
             # A known partition of a writable side only lasts while enough of its original nodes are missing, so later
             # failures are left out. Hosts that vanish one by one would otherwise prolong the partition for ever.
             failed = {node_id: failed[node_id] for node_id in self._detected if node_id in failed}
-            finding = attrs.evolve(finding, is_partition=self._is_large(len(failed)))
+            finding = msgspec.structs.replace(finding, is_partition=self._is_large(len(failed)))
 
         # The stable point is reached.
         self._changed_at = None

@@ -47,6 +47,7 @@ import math
 from collections.abc import Container, Iterable, Mapping
 
 import attrs
+import msgspec
 
 from rpcnet.events import NodeEvent, NodeFailed, NodeInfo, NodeLeft, NodeReaped, NodeState, NodeUpdated
 from rpcnet.quorum import QuorumStrategy
@@ -56,8 +57,7 @@ from .generations import Generations, has_ended
 from .halt_follower import HaltCounts, HaltFollower, Trust
 
 
-@attrs.define(eq=False)
-class Voters:
+class Voters(msgspec.Struct, eq=False):
     """One node's view of the voters, built from membership events."""
 
     local_id: str
@@ -70,28 +70,28 @@ class Voters:
     """Which nodes count with ``StaticQuorum``, the strategy that needs a fixed number of nodes."""
     generations: Generations
     """The sets of voters that must each have a quorum with ``KeepMajority`` and ``KeepOldest``."""
-    follower: HaltFollower = attrs.field(factory=HaltFollower)
+    follower: HaltFollower = msgspec.field(default_factory=HaltFollower)
     """Whether this node trusts its own count of the voters, or halts because others have (``halt_follower.py``)."""
-    lost: dict[str, float] = attrs.field(factory=dict)
+    lost: dict[str, float] = msgspec.field(default_factory=dict)
     """The lost voters, each with the time since when it is suspect or failed."""
-    suspected: dict[str, float] = attrs.field(factory=dict)
+    suspected: dict[str, float] = msgspec.field(default_factory=dict)
     """The suspect voters that may still refute, each with the time of the suspicion, the oldest first."""
-    forgotten: dict[str, None] = attrs.field(factory=dict)
+    forgotten: dict[str, None] = msgspec.field(default_factory=dict)
     """The lost voters that membership has forgotten (reaped), but that keep their votes because this node is halted."""
-    _matching: dict[str, None] = attrs.field(factory=dict, init=False)
+    _matching: dict[str, None] = msgspec.field(default_factory=dict)
     """The nodes that match the selector."""
-    halted: dict[str, bool] = attrs.field(factory=dict, init=False)
+    halted: dict[str, bool] = msgspec.field(default_factory=dict)
     """The other nodes that are halted, by id: True if a node only follows others, False if it counts too few voters."""
-    sure_at: dict[str, float] = attrs.field(factory=dict, init=False)
+    sure_at: dict[str, float] = msgspec.field(default_factory=dict)
     """When each halted node last trusted its own count. ``renewal.py`` asks the nodes, and stores their answers."""
-    _present: dict[str, int] = attrs.field(factory=dict, init=False)
+    _present: dict[str, int] = msgspec.field(default_factory=dict)
     """The boot ids of the nodes that were not declared failed."""
-    _unsettled: dict[str, None] = attrs.field(factory=dict, init=False)
+    _unsettled: dict[str, None] = msgspec.field(default_factory=dict)
     """The nodes that may not be alive, so that :meth:`admit` need not look at all nodes."""
-    _ended: tuple[Mapping[str, int], list[str]] | None = attrs.field(default=None, init=False)
+    _ended: tuple[Mapping[str, int], list[str]] | None = None
     """A cache: the value of ``generations.away``, and the ids in it whose processes have ended."""
 
-    def __attrs_post_init__(self) -> None:
+    def __post_init__(self) -> None:
         for node in list(self.nodes.values()):
             self.put(node)
 
