@@ -29,6 +29,7 @@ from typing import Any, Literal
 
 import attrs
 
+from ._util.by_fields import ByFields
 from ._util.checks import between as _between
 from ._util.checks import check_whole, is_number
 from ._util.log_text import check_logged_keys
@@ -95,8 +96,8 @@ def _are_keys(instance: object, attribute: attrs.Attribute[Any], value: Any) -> 
         )
 
 
-@attrs.frozen(kw_only=True)
-class GossipConfig:
+@attrs.frozen(eq=False, repr=False, kw_only=True)
+class GossipConfig(ByFields):
     """How gossip spreads updates about members (SWIM, section 4), and the application's events and queries."""
 
     gossip_interval: float = attrs.field(default=0.2, validator=_between(0.01, 10))
@@ -213,8 +214,8 @@ class GossipConfig:
             )
 
 
-@attrs.frozen(kw_only=True)
-class DetectorConfig:
+@attrs.frozen(eq=False, repr=False, kw_only=True)
+class DetectorConfig(ByFields):
     """How failed nodes are distinguished from slow ones (SWIM, section 4.2; Lifeguard; Hayashibara's phi).
 
     Nodes probe each other. A node whose probes get no answer *accuses* the silent node, which is then *suspected*. The
@@ -473,8 +474,8 @@ class RpcConfig:
             )
 
 
-@attrs.frozen(kw_only=True)
-class SupervisionConfig:
+@attrs.frozen(eq=False, repr=False, kw_only=True)
+class SupervisionConfig(ByFields):
     """When a failing task ends its node, and how many events may wait for a reader."""
 
     max_restarts: int = attrs.field(default=3, validator=_between(0, 1000))
@@ -487,8 +488,8 @@ class SupervisionConfig:
     """Cluster events that may wait for one subscriber. Of further ones, only the latest about each node is kept."""
 
 
-@attrs.frozen(kw_only=True)
-class PartitionConfig:
+@attrs.frozen(eq=False, repr=False, kw_only=True)
+class PartitionConfig(ByFields):
     """When the loss of many nodes counts as a partition, and which side may continue.
 
     The side that may continue is *writable*: ``node.membership.writable`` is True on its nodes. By default, that is the
@@ -537,8 +538,8 @@ class PartitionConfig:
             raise ConfigError(f"PartitionConfig.zone_tag = {self.zone_tag!r}: must be the name of a tag")
 
 
-@attrs.frozen(kw_only=True)
-class NodeConfig:
+@attrs.frozen(eq=False, repr=False, kw_only=True)
+class NodeConfig(ByFields):
     """All settings of a node."""
 
     gossip: GossipConfig = attrs.field(factory=GossipConfig)

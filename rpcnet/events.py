@@ -29,6 +29,8 @@ from types import MappingProxyType
 
 import attrs
 
+from ._util.by_fields import ByFields
+
 __all__ = [
     "DEGRADED_STALL",
     "ClusterEvent",
@@ -127,8 +129,8 @@ class NodeInfo:
         return self.state in _USABLE
 
 
-@attrs.frozen
-class ClusterEvent:
+@attrs.frozen(eq=False, repr=False)
+class ClusterEvent(ByFields):
     """The base class of all events."""
 
     at: float = attrs.field(kw_only=True)
@@ -137,7 +139,7 @@ class ClusterEvent:
     """A number shared by the events that one datagram, timer or command has caused on this node; 0 if there is none."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class NodeEvent(ClusterEvent):
     """An event about one node."""
 
@@ -145,12 +147,12 @@ class NodeEvent(ClusterEvent):
     """The node after the change."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class NodeJoined(NodeEvent):
     """A node is new, or came back with a new boot id after it had failed or left."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class NodeUpdated(NodeEvent):
     """A node changed its tags, services or address."""
 
@@ -158,7 +160,7 @@ class NodeUpdated(NodeEvent):
     """The node before the change."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class NodeSuspected(NodeEvent):
     """A node did not answer. Calls avoid it from now on, and it is declared failed unless it refutes the suspicion."""
 
@@ -170,12 +172,12 @@ class NodeSuspected(NodeEvent):
     """Seconds since the first accuser reported the suspicion."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class NodeRecovered(NodeEvent):
     """A node that was suspected or declared failed is alive, without a restart."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class NodeFailed(NodeEvent):
     """A node did not refute a suspicion in time. Connections to it are closed, and calls on them end."""
 
@@ -183,12 +185,12 @@ class NodeFailed(NodeEvent):
     """A human-readable reason."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class NodeLeft(NodeEvent):
     """A node left the cluster deliberately."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class NodeReplaced(NodeEvent):
     """A node was restarted before its failure was detected: it has the same name and a higher boot id."""
 
@@ -196,7 +198,7 @@ class NodeReplaced(NodeEvent):
     """The node before the restart."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class NodeReaped(NodeEvent):
     """A node that had failed or left was removed from memory; its name is free again."""
 
@@ -219,7 +221,7 @@ class PartitionStatus(enum.Enum):
     """This node is alone."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class PartitionSuspected(ClusterEvent):
     """So many nodes were lost at once that a network partition is likely; this is confirmed later.
 
@@ -234,7 +236,7 @@ class PartitionSuspected(ClusterEvent):
     """The values of the zone tag whose nodes are all lost so far."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class PartitionDetected(ClusterEvent):
     """The cluster is partitioned, and its parts have been stable for long enough to determine them."""
 
@@ -248,7 +250,7 @@ class PartitionDetected(ClusterEvent):
     """The values of the zone tag whose nodes are all unreachable."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class PartitionHealed(ClusterEvent):
     """A detected partition is over: all nodes are back, or the missing ones have left or are only a few."""
 
@@ -256,7 +258,7 @@ class PartitionHealed(ClusterEvent):
     """The nodes that came back."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class WritableChanged(ClusterEvent):
     """``node.membership.writable`` changed: whether this node may do what only one side of a partition may do.
 
@@ -272,7 +274,7 @@ class WritableChanged(ClusterEvent):
     """The new value."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class SelfIsolated(ClusterEvent):
     """Most probes of this node fail, but other nodes still reach the targets: this node is cut off, not the others.
 
@@ -283,7 +285,7 @@ class SelfIsolated(ClusterEvent):
     """The ids of the nodes that did not answer."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class LinkDegraded(ClusterEvent):
     """A node is alive and reachable for others, but not for this node: the path between them is broken or one-way."""
 
@@ -295,7 +297,7 @@ class LinkDegraded(ClusterEvent):
     """A human-readable description of what does not get through."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class LocalDegraded(ClusterEvent):
     """This node's own event loop stalls. It has reported this, so that others avoid it instead of suspecting it."""
 
@@ -305,7 +307,7 @@ class LocalDegraded(ClusterEvent):
     """The handler that blocked the loop, if it was one."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class NameConflictDetected(ClusterEvent):
     """Two live nodes have the same name; the one that started later loses it."""
 
@@ -317,7 +319,7 @@ class NameConflictDetected(ClusterEvent):
     """Whether this node loses the name; it then ends with ``NameConflict``."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class UserEvent(ClusterEvent):
     """An event that a node published to all nodes, including itself; see ``Node.publish``.
 
@@ -336,7 +338,7 @@ class UserEvent(ClusterEvent):
     """Identifies the start of the sender; a later start has a higher number."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class QueryReceived(ClusterEvent):
     """A node sent a query; answer it with ``Node.respond`` before ``deadline``. See ``Node.query``."""
 
@@ -354,7 +356,7 @@ class QueryReceived(ClusterEvent):
     """Identifies the start of the sender; a later start has a higher number."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class EventsDropped(ClusterEvent):
     """The reader was too slow for its bounded buffer: ``count`` events were merged or lost before the next event.
 

@@ -17,6 +17,7 @@ import attrs
 
 from ._services.application import ApplicationConfigError, split_name
 from ._services.scripts import MAIN, Script, lost_roots, name_of_class, running_script
+from ._util.by_fields import ByFields
 from ._util.checks import is_number, is_whole_number
 from ._util.hidden import Hidden, hides_variables
 from ._util.processors import usable_processors
@@ -28,8 +29,8 @@ MAX_WORKERS = 256
 PROCESS_STATES = ("starting", "ready", "stalled", "stopping", "down")
 
 
-@attrs.frozen(kw_only=True)
-class ProcessStatistics:
+@attrs.frozen(eq=False, repr=False, kw_only=True)
+class ProcessStatistics(ByFields):
     """The state of one worker process."""
 
     pool: str

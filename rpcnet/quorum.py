@@ -40,6 +40,7 @@ from collections.abc import Awaitable, Callable
 
 import attrs
 
+from ._util.by_fields import ByFields
 from ._util.checks import check_number, check_whole
 from .errors import ConfigError
 from .selectors import Selector
@@ -47,12 +48,12 @@ from .selectors import Selector
 __all__ = ["KeepMajority", "KeepOldest", "LeaseQuorum", "QuorumStrategy", "StaticQuorum"]
 
 
-@attrs.frozen
-class QuorumStrategy:
+@attrs.frozen(eq=False, repr=False)
+class QuorumStrategy(ByFields):
     """The base class of the four strategies. It is not a strategy itself, and applications cannot add others."""
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class KeepMajority(QuorumStrategy):
     """The side with more than half of the voters stays writable.
 
@@ -64,7 +65,7 @@ class KeepMajority(QuorumStrategy):
     """
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class StaticQuorum(QuorumStrategy):
     """A side is writable if it has at least ``n`` matching nodes; a new cluster is not writable until it has that many.
 
@@ -86,7 +87,7 @@ class StaticQuorum(QuorumStrategy):
         Selector.parse(self.where)
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class KeepOldest(QuorumStrategy):
     """The side with the member that started first stays writable; for clusters in which that member has a special role.
 
@@ -105,7 +106,7 @@ class KeepOldest(QuorumStrategy):
             raise ConfigError(f"KeepOldest.down_if_alone = {value!r}: must be True or False")
 
 
-@attrs.frozen
+@attrs.frozen(eq=False, repr=False)
 class LeaseQuorum(QuorumStrategy):
     """The side that holds an external lease stays writable; for example, a database row or an object in cloud storage.
 

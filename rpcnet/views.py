@@ -22,6 +22,7 @@ from ._core.registry.snapshots import RegistrySnapshot
 from ._tasks.bus import Bus
 from ._tasks.channels.proofs import is_joining, partition_of
 from ._tasks.channels.snapshots import MembershipSnapshot, RefusedAddress, nodes_of
+from ._util.by_fields import ByFields
 from .events import NodeInfo, NodeState, PartitionStatus
 
 __all__ = ["ClusterHealth", "ClusterMembership", "NodeRegistry", "PartitionView", "WorkerRegistry"]
@@ -30,8 +31,8 @@ _REFUSED_FOR = 120.0
 """Seconds for which ``ClusterHealth.is_reachable`` stays False after a sign that this node cannot be reached."""
 
 
-@attrs.frozen
-class PartitionView:
+@attrs.frozen(eq=False, repr=False)
+class PartitionView(ByFields):
     """Whether the cluster is partitioned, as this node saw it at one moment."""
 
     status: PartitionStatus
@@ -54,8 +55,8 @@ class PartitionView:
     """
 
 
-@attrs.frozen
-class ClusterHealth:
+@attrs.frozen(eq=False, repr=False)
+class ClusterHealth(ByFields):
     """A summary of the cluster, as this node sees it."""
 
     alive: int

@@ -13,13 +13,14 @@ import attrs
 
 from rpcnet._core.builtin_contracts import KeyListing
 from rpcnet._handlers.call_listing import CallListing
+from rpcnet._util.by_fields import ByFields
 from rpcnet.events import NodeState
 from rpcnet.service import rpc, service
 from rpcnet.views import ClusterHealth
 
 
-@attrs.frozen
-class MemberReport:
+@attrs.frozen(eq=False, repr=False)
+class MemberReport(ByFields):
     """A member, as the reporting node sees it."""
 
     name: str
@@ -48,8 +49,8 @@ class MemberReport:
     """Whether the member reports that further calls must wait. It then reports no number: ``load`` is a lower bound."""
 
 
-@attrs.frozen
-class NodeReport:
+@attrs.frozen(eq=False, repr=False)
+class NodeReport(ByFields):
     """Information about a node, from the node itself."""
 
     name: str
@@ -80,8 +81,8 @@ class NodeReport:
     """The node's counters by group: the result of :meth:`Node.statistics` as plain data."""
 
 
-@attrs.frozen
-class MethodReport:
+@attrs.frozen(eq=False, repr=False)
+class MethodReport(ByFields):
     """The finished calls of one method on a node."""
 
     statuses: dict[int, int]
@@ -98,8 +99,8 @@ class MethodReport:
     """The part of ``seconds`` in which their handlers ran."""
 
 
-@attrs.frozen
-class EventReport:
+@attrs.frozen(eq=False, repr=False)
+class EventReport(ByFields):
     """A cluster event, as the reporting node learnt of it."""
 
     kind: str
@@ -112,8 +113,8 @@ class EventReport:
     """The fields of the event as plain data, bytes as base64."""
 
 
-@attrs.frozen
-class RttReport:
+@attrs.frozen(eq=False, repr=False)
+class RttReport(ByFields):
     """The round-trip time between two nodes."""
 
     node: str
@@ -124,8 +125,8 @@ class RttReport:
     """The durations of the test calls, in seconds and in order."""
 
 
-@attrs.frozen
-class KeyRings:
+@attrs.frozen(eq=False, repr=False)
+class KeyRings(ByFields):
     """The keys for membership datagrams on each node."""
 
     nodes: dict[str, KeyListing]
@@ -134,8 +135,8 @@ class KeyRings:
     """Errors by the name of the node: why the node could not be asked, or did not get the new keys."""
 
 
-@attrs.frozen
-class QueryReport:
+@attrs.frozen(eq=False, repr=False)
+class QueryReport(ByFields):
     """The answers to a query."""
 
     answers: dict[str, bytes]

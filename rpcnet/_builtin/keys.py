@@ -42,6 +42,7 @@ from rpcnet._core.keys.key_ring_sync import KeyRingSync
 from rpcnet._core.keys.keyring import GossipKey, KeyRing
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.key_exchange import KeyExchange
+from rpcnet._util.by_fields import ByFields
 from rpcnet._util.checks import is_number
 from rpcnet._util.hidden import hides_variables
 from rpcnet._util.threads import check_run
@@ -65,8 +66,8 @@ _MAX_NAMED = 5
 """The most nodes that an error message lists by name."""
 
 
-@attrs.frozen
-class NodeKeys:
+@attrs.frozen(eq=False, repr=False)
+class NodeKeys(ByFields):
     """The keys of one node in a report."""
 
     keys: tuple[KeyInfo, ...] = ()
@@ -86,8 +87,8 @@ class NodeKeys:
         return any(installed.fingerprint == key.fingerprint for installed in self.keys)
 
 
-@attrs.frozen
-class KeyUse:
+@attrs.frozen(eq=False, repr=False)
+class KeyUse(ByFields):
     """How widely a key is installed and used."""
 
     key_id: int

@@ -10,9 +10,11 @@ from collections.abc import Mapping
 
 import attrs
 
+from rpcnet._util.by_fields import ByFields
 
-@attrs.frozen
-class NodeCalls:
+
+@attrs.frozen(eq=False, repr=False)
+class NodeCalls(ByFields):
     """A client's attempts on one node."""
 
     active: int

@@ -9,11 +9,12 @@ from typing import Any
 
 import attrs
 
+from rpcnet._util.by_fields import ByFields
 from rpcnet.service import rpc, service
 
 
-@attrs.frozen
-class HealthStatus:
+@attrs.frozen(eq=False, repr=False)
+class HealthStatus(ByFields):
     """The health of a node or of one of its services."""
 
     live: bool
@@ -50,8 +51,8 @@ class Health:
         raise NotImplementedError
 
 
-@attrs.frozen
-class ServiceSummary:
+@attrs.frozen(eq=False, repr=False)
+class ServiceSummary(ByFields):
     """One service of a node."""
 
     name: str
@@ -111,8 +112,8 @@ class Reflection:
         raise NotImplementedError
 
 
-@attrs.frozen
-class KeyInfo:
+@attrs.frozen(eq=False, repr=False)
+class KeyInfo(ByFields):
     """Public information about a key for membership datagrams."""
 
     key_id: int
@@ -123,8 +124,8 @@ class KeyInfo:
     """Whether the node seals datagrams with it."""
 
 
-@attrs.frozen
-class KeyListing:
+@attrs.frozen(eq=False, repr=False)
+class KeyListing(ByFields):
     """Public information about the key ring of a node."""
 
     changes: int

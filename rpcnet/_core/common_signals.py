@@ -20,11 +20,7 @@ T = TypeVar("T")
 
 @attrs.frozen(eq=False, repr=False)
 class Signal(ClusterEvent):
-    """An event that stays inside the node.
-
-    Subclasses pass ``eq=False, repr=False`` and inherit the three methods below, because generating them for each class
-    would slow the start of a process down.
-    """
+    """An event that stays inside the node."""
 
     is_droppable: ClassVar[bool] = True
     """Whether a full mailbox may drop the event even if it is the latest one about its subject."""
@@ -32,20 +28,6 @@ class Signal(ClusterEvent):
     def subject(self) -> Hashable:
         """Return what the event is about. A full mailbox keeps the latest event of each class and subject."""
         return getattr(self, "node_id", None)
-
-    def _compared(self) -> tuple[object, ...]:
-        return tuple(getattr(self, field.name) for field in attrs.fields(type(self)) if field.eq)
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Signal) and type(other) is type(self) and other._compared() == self._compared()
-
-    def __hash__(self) -> int:
-        return hash(self._compared())
-
-    def __repr__(self) -> str:
-        names = [field.name for field in attrs.fields(type(self)) if field.repr]
-        shown = ", ".join(f"{name}={getattr(self, name)!r}" for name in names)
-        return f"{type(self).__name__}({shown})"
 
 
 @attrs.frozen(eq=False, repr=False)

@@ -28,6 +28,7 @@ import trio
 
 from rpcnet._net.environment import current_environment
 from rpcnet._net.rpc.incoming_call import IncomingCall
+from rpcnet._util.by_fields import ByFields
 
 from .call_stacks import StackFinder
 from .handler_table import HandlerTable
@@ -46,8 +47,8 @@ _Detail = tuple[str, list[list[str]]]
 T = TypeVar("T")
 
 
-@attrs.frozen
-class CallReport:
+@attrs.frozen(eq=False, repr=False)
+class CallReport(ByFields):
     """A call that has reached a node and has not ended."""
 
     method: str
@@ -77,8 +78,8 @@ class CallReport:
     """
 
 
-@attrs.frozen
-class CallListing:
+@attrs.frozen(eq=False, repr=False)
+class CallListing(ByFields):
     """The oldest calls of a node."""
 
     calls: list[CallReport]

@@ -25,6 +25,7 @@ import trio
 from rpcnet._core.membership.exchanges import ReceivedRecord
 from rpcnet._core.membership.message_codec import KINDS
 from rpcnet._net.rpc.server_session import StateRequest
+from rpcnet._util.by_fields import ByFields
 
 from .addresses import format_address, parse_address
 from .ports import Address
@@ -73,8 +74,8 @@ Accepts: TypeAlias = Callable[[bytes], bool]
 """Returns whether an answer comes from a node of this cluster."""
 
 
-@attrs.frozen
-class DatagramCount:
+@attrs.frozen(eq=False, repr=False)
+class DatagramCount(ByFields):
     """The number and size of the datagrams of one kind."""
 
     datagrams: int

@@ -21,6 +21,8 @@ from typing import Any, Protocol, TypeVar, runtime_checkable
 import attrs
 import trio
 
+from rpcnet._util.by_fields import ByFields
+
 from .addresses import Address
 
 __all__ = [
@@ -40,8 +42,8 @@ SAFE_DATAGRAM_BYTES = 1200
 """The largest UDP payload that every path carries (RFC 9000, section 14)."""
 
 
-@attrs.frozen
-class PortStatistics:
+@attrs.frozen(eq=False, repr=False)
+class PortStatistics(ByFields):
     """Counters of a port since it was bound."""
 
     datagrams_received: int
@@ -67,8 +69,8 @@ class PortStatistics:
     """
 
 
-@attrs.frozen
-class ServiceRecord:
+@attrs.frozen(eq=False, repr=False)
+class ServiceRecord(ByFields):
     """The location of a service in DNS: one SRV record (RFC 2782)."""
 
     priority: int

@@ -60,6 +60,7 @@ from rpcnet._net.udp.deadline_timer import DeadlineTimer
 from rpcnet._net.udp.unknown_sources import UnknownSourceLimiter
 from rpcnet._services.code import Code
 from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet._util.by_fields import ByFields
 
 from .callback_loop import CallbackLoop
 from .host_loop import HostedPort, WatchablePort, host_loop
@@ -104,8 +105,8 @@ class Writer(Protocol):
         """
 
 
-@attrs.frozen
-class PumpStatistics:
+@attrs.frozen(eq=False, repr=False)
+class PumpStatistics(ByFields):
     """Counters of a pump since it was created."""
 
     datagrams_read: int

@@ -43,6 +43,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, over
 import attrs
 import msgspec
 
+from rpcnet._util.by_fields import ByFields
 from rpcnet._util.checks import check_whole, is_between
 from rpcnet._util.context import own_node, served_call
 from rpcnet._util.introspection import signature_of
@@ -63,8 +64,8 @@ _EXCLUSIVE_ITEMS = 10_000
 """The default of ``max_items`` for exclusive values, which are many and small, unlike models."""
 
 
-@attrs.frozen
-class LoadedStatistics:
+@attrs.frozen(eq=False, repr=False)
+class LoadedStatistics(ByFields):
     """Counters of a method with ``@loaded``."""
 
     hits: int = 0

@@ -37,6 +37,7 @@ import trio
 
 from rpcnet._core.common_signals import Signal
 from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet._util.by_fields import ByFields
 from rpcnet.events import ClusterEvent, EventsDropped, NodeEvent, NodeReaped, QueryReceived, SelfIsolated, UserEvent
 
 from .channels.commands import CommandChannel
@@ -45,8 +46,8 @@ P = ParamSpec("P")
 S = TypeVar("S")
 
 
-@attrs.frozen
-class MailboxStatistics:
+@attrs.frozen(eq=False, repr=False)
+class MailboxStatistics(ByFields):
     """Counters of a mailbox."""
 
     waiting: int

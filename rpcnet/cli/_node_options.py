@@ -16,6 +16,7 @@ import attrs
 import click
 
 import rpcnet
+from rpcnet._util.by_fields import ByFields
 
 from ._lines import Output
 from ._options import (
@@ -46,8 +47,8 @@ class Profile(enum.Enum):
     WAN = "wan"
 
 
-@attrs.frozen(kw_only=True)
-class NodeOptions:
+@attrs.frozen(eq=False, repr=False, kw_only=True)
+class NodeOptions(ByFields):
     """The values of a node's options."""
 
     file: Annotated[

@@ -12,6 +12,7 @@ from typing import Annotated, Any
 import attrs
 import click
 
+from rpcnet._util.by_fields import ByFields
 from rpcnet._util.text import split_words
 from rpcnet.errors import ConfigError
 
@@ -50,8 +51,8 @@ def check_middleware_sources(context: click.Context) -> None:
                 )
 
 
-@attrs.frozen
-class RequestOptions:
+@attrs.frozen(eq=False, repr=False)
+class RequestOptions(ByFields):
     """The values of these options for ``rpcnet run``. None or an empty tuple means that an option was not given."""
 
     middleware: tuple[str, ...] = attrs.field(converter=items_of)

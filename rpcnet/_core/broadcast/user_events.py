@@ -29,6 +29,7 @@ import attrs
 
 from rpcnet._core.signals import Ask, Publish, Respond
 from rpcnet._core.timers import earlier
+from rpcnet._util.by_fields import ByFields
 from rpcnet.config import GossipConfig
 from rpcnet.events import NodeInfo, UserEvent
 
@@ -59,8 +60,8 @@ _ASKS_SENDER = 0.5
 does not get a request from every node."""
 
 
-@attrs.frozen
-class UserStatistics:
+@attrs.frozen(eq=False, repr=False)
+class UserStatistics(ByFields):
     """Counters of user events and queries."""
 
     published: int = 0

@@ -7,14 +7,16 @@ from collections.abc import Sequence
 
 import attrs
 
+from rpcnet._util.by_fields import ByFields
+
 from .call_meter import SHORT_DURATIONS
 
 BATCH_SIZES = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
 """The upper bounds of the buckets for sizes; the last bucket has none."""
 
 
-@attrs.frozen
-class BatchStatistics:
+@attrs.frozen(eq=False, repr=False)
+class BatchStatistics(ByFields):
     """The batches of one method that have started."""
 
     sizes: tuple[int, ...]

@@ -11,6 +11,7 @@ import math
 import attrs
 
 from rpcnet._core.membership.stalls import StallMonitor
+from rpcnet._util.by_fields import ByFields
 
 from .evidence import Evidence
 from .probe_schedule import Peers
@@ -27,8 +28,8 @@ class DetectorCounters:
     false_suspicions: int = 0
 
 
-@attrs.frozen(kw_only=True)
-class DetectorStatistics:
+@attrs.frozen(eq=False, repr=False, kw_only=True)
+class DetectorStatistics(ByFields):
     """Counters and the current state of the failure detector; the counters restart at zero if its task is restarted."""
 
     probes: int = 0

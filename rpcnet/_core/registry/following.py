@@ -25,6 +25,7 @@ import attrs
 
 from rpcnet._core.balancing.load_estimator import ReportedLoads
 from rpcnet._core.common_signals import LoadReported
+from rpcnet._util.by_fields import ByFields
 from rpcnet.events import (
     ClusterEvent,
     NodeFailed,
@@ -57,8 +58,8 @@ class ReportKind(enum.Enum):
     """The last piece of a full report."""
 
 
-@attrs.frozen
-class NodeEntry:
+@attrs.frozen(eq=False, repr=False)
+class NodeEntry(ByFields):
     """A node on the wire; see :class:`~rpcnet.events.NodeInfo`."""
 
     id: str
@@ -107,8 +108,8 @@ class NodeEntry:
         )
 
 
-@attrs.frozen
-class LoadEntry:
+@attrs.frozen(eq=False, repr=False)
+class LoadEntry(ByFields):
     """The load of a node on the wire; see ``load_gossip.py``."""
 
     id: str
@@ -124,8 +125,8 @@ class LoadEntry:
         return cls(reported.node_id, reported.load, reported.until - reported.at)
 
 
-@attrs.frozen
-class ClusterReport:
+@attrs.frozen(eq=False, repr=False)
+class ClusterReport(ByFields):
     """A report from a node to the clients that follow the cluster through it."""
 
     kind: ReportKind

@@ -40,6 +40,7 @@ from rpcnet._net.addresses import Address, format_address
 from rpcnet._net.security.certificates import Credentials, parse_certificate, validity_of
 from rpcnet._net.security.identity import Security
 from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet._util.by_fields import ByFields
 from rpcnet.config import RpcConfig
 from rpcnet.errors import RpcNetError, SecurityError
 
@@ -65,8 +66,8 @@ class StreamsExhausted(RpcNetError):
     """The peer allows no further stream at the moment; retry when another has ended. Nothing was sent."""
 
 
-@attrs.frozen
-class LinkStatistics:
+@attrs.frozen(eq=False, repr=False)
+class LinkStatistics(ByFields):
     """The state of one link."""
 
     rtt: float

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import attrs
 
+from rpcnet._util.by_fields import ByFields
 
-@attrs.frozen
-class EndpointStatistics:
+
+@attrs.frozen(eq=False, repr=False)
+class EndpointStatistics(ByFields):
     """Counters of an endpoint, and its current number of links."""
 
     engine: str

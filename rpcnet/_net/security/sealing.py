@@ -41,6 +41,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from rpcnet._core.keys.keyring import GossipKey, KeyRing
 from rpcnet._net.ports import SAFE_DATAGRAM_BYTES
 from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet._util.by_fields import ByFields
 
 __all__ = ["MAX_PAYLOAD_BYTES", "REFUSALS", "SALT_BYTES", "SEALED_TYPES", "GossipKey", "Sealer", "SealingStatistics"]
 
@@ -62,8 +63,8 @@ MAX_PAYLOAD_BYTES = SAFE_DATAGRAM_BYTES - _HEADER_BYTES - _TAG_BYTES
 """The largest payload that fits into one sealed datagram."""
 
 
-@attrs.frozen
-class SealingStatistics:
+@attrs.frozen(eq=False, repr=False)
+class SealingStatistics(ByFields):
     """Counters of a sealer, with one per reason for rejection."""
 
     sealed: int
