@@ -100,7 +100,7 @@ endif
 	$(BIN)/mypy --platform darwin --no-warn-unreachable --cache-dir .mypy_cache/darwin rpcnet
 	$(BIN)/mypy --platform win32 --no-warn-unreachable --cache-dir .mypy_cache/win32 rpcnet
 	$(BIN)/mypy --platform linux examples tests/campaign docs/_site hatch_build.py
-	$(BIN)/python -m pytest -q tests/test_architecture.py tests/test_exports.py tests/test_released_api.py
+	$(BIN)/python -m pytest -q tests/test_architecture.py tests/test_class_kinds.py tests/test_exports.py tests/test_released_api.py
 
 format: $(VENV)/.installed ## Format the code, and update the tables in the documentation
 	$(BIN)/ruff check --fix .

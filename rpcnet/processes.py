@@ -11,7 +11,7 @@ import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from types import FunctionType
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import attrs
 
@@ -22,6 +22,9 @@ from ._util.checks import is_number, is_whole_number
 from ._util.hidden import Hidden, hides_variables
 from ._util.processors import usable_processors
 from .errors import ConfigError
+
+if TYPE_CHECKING:
+    from ._services.inheritance import Inheritance
 
 __all__ = ["ProcessPool", "ProcessStatistics"]
 
@@ -158,9 +161,7 @@ class ProcessPool:
         referenced = self._set_arguments({} if arguments is None else arguments)
         is_given_by_name = isinstance(app, str)
         script = _needed_script(apps, [] if is_given_by_name else referenced)
-        from ._services.inheritance import Inheritance  # noqa: PLC0415 - every node imports this module
-
-        self._inheritance = Inheritance.of_this_program(script, with_warning_filters=self._passes_warning_filters)
+        self._inheritance = _inheritance_of(script, with_warning_filters=self._passes_warning_filters)
         """The state of this program that the processes adopt, such as its script and ``sys.argv``."""
         self._roots = [] if is_given_by_name else lost_roots([*apps, *(str(value.__module__) for value in referenced)])
         """Directories that the processes need for their imports, although they are no longer on ``sys.path``."""
@@ -200,6 +201,12 @@ def _needed_script(apps: list[str], referenced: list[Any]) -> Script | None:
     """
     names = apps + [name_of_class(value) for value in referenced if value.__module__ == MAIN]
     return running_script() if any(name.startswith(f"{MAIN}:") for name in names) else None
+
+
+def _inheritance_of(script: Script | None, *, with_warning_filters: bool) -> Inheritance:
+    from ._services.inheritance import Inheritance  # noqa: PLC0415 - every node imports this module
+
+    return Inheritance.of_this_program(script, with_warning_filters=with_warning_filters)
 
 
 def _pickled(arguments: object) -> tuple[Hidden[bytes], list[Any]]:
