@@ -73,12 +73,13 @@ def needs_input_conversions(annotation: Any) -> bool:
 
 
 def _has_code(described: Annotation) -> bool:
-    """Return whether the ordinary codec would repeat or undo the code of a class, or give it the wrong input."""
+    """Return whether the ordinary codec would repeat, undo or bypass the code of a class, or give it wrong input."""
     fields = fields_of(described)
     model = model_of(described.type, fields)
     may_be_undone = model.has_code and model.can_restore
     has_checked_fields = any(has_constraints(field.annotation) for field in fields.values())
-    return may_be_undone or has_checked_fields or _is_validated_whole(described)
+    has_derived_fields = any(field.argument is None for field in fields.values())  # `init=False`
+    return may_be_undone or has_checked_fields or has_derived_fields or _is_validated_whole(described)
 
 
 def checked_as_data(annotation: Any) -> list[Any]:

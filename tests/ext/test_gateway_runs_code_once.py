@@ -178,6 +178,21 @@ async def test_a_constructor_converts_json_but_neither_a_default_nor_the_object_
 
 
 @in_both_styles
+@pytest.mark.parametrize("decorate", [dataclasses.dataclass, pydantic.dataclasses.dataclass])
+@in_asyncio
+async def test_a_request_cannot_set_a_field_that_the_constructor_of_a_class_without_code_lacks(decorate, style):
+    @decorate
+    class Member:
+        name: str
+        is_admin: bool = dataclasses.field(default=False, init=False)
+
+    service, _ = service_of([Member], received := [])
+    async with site(service, style) as (http, _):
+        await call(http, "/Users/m0", value={"name": "Ann", "is_admin": True})
+    assert received == [Member("Ann")]
+
+
+@in_both_styles
 @in_asyncio
 async def test_the_classes_of_attrs_and_msgspec_convert_the_items_of_a_stream_once(style):
     bill = {"price": {"cents": 1}, "fee": {"cents": 2}, "tip": {"cents": 3}}
