@@ -191,6 +191,8 @@ def _method_for(spec: str, name: str, annotation: Any) -> MethodDefinition:
 
 def _convert(text: str, method: MethodDefinition) -> object:
     """Convert a text as a real call would: encode it as ``rpcnet call`` does, and decode it as the handler does."""
+    from .input_codec import InputCodec  # noqa: PLC0415 - most applications get no arguments
+
     description = describe_method(method)
     config = RpcConfig()
     described = read_description(description)
@@ -198,8 +200,7 @@ def _convert(text: str, method: MethodDefinition) -> object:
     sent = values.from_text(text, described.parameters[0].type)
     # Compile two codecs. The caller's knows only the description, and so takes the plain data in `sent`. The handler's
     # knows the real annotation, and so creates the application's objects.
-    caller, handler = (
-        compile_method(definition, max_depth=config.max_depth, max_bytes=config.max_message_bytes)
-        for definition in (definition_of(described_service(description)).methods[method.name], method)
-    )
+    without_classes = definition_of(described_service(description)).methods[method.name]
+    caller = compile_method(without_classes, max_depth=config.max_depth, max_bytes=config.max_message_bytes)
+    handler = InputCodec(method, max_depth=config.max_depth, max_bytes=config.max_message_bytes, engine=None)
     return handler.decode_arguments(caller.encode_arguments((sent,), {}))[0]

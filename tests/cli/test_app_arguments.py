@@ -91,6 +91,18 @@ class Database(pydantic.BaseModel):
 def connect(database: Database): ...
 
 
+@dataclasses.dataclass
+class Budget:
+    cents: int
+
+    def __post_init__(self):
+        self.cents *= 100
+
+
+def spend(budget: Budget):
+    return Chat(Path(), untyped=budget.cents)
+
+
 chat = Chat(Path("ready"))
 DEFAULTS = {"keep": 30, "device": Device.CPU}
 
@@ -130,6 +142,10 @@ def test_arguments_are_converted_by_their_annotations(started):
         "untyped": [1],
     }
     assert (type(given["version"]), str(given["price"])) == (str, "2.50")
+
+
+def test_the_constructor_of_an_argument_converts_its_text(started):
+    assert started("spend", 'budget={"cents": 2}')["untyped"] == 200
 
 
 @pytest.mark.medium
