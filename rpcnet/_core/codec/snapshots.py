@@ -50,6 +50,8 @@ MAX_PARTS = 2_000_000
 """How many mutable parts a snapshot records at most."""
 MAX_PARTS_IN_LOOP = 250_000
 """The same if the event loop must create the copy too, which takes several times as long."""
+SLOW_PART_COST = 20
+"""How many parts an object counts as if the event loop must copy it whole, as it must a database row."""
 _SET_FIELDS = "__pydantic_fields_set__"
 """The attribute of a pydantic model with the names of the fields that were set. It decides which fields are sent."""
 _SHORT = 1000
@@ -134,8 +136,9 @@ class Snapshot:
             groups = _mutable_by_class(level)
             level = []
             for kind, found in groups.items():
-                if room and (parts := self._new_parts(kind, found[:room])):
-                    room -= len(parts)
+                cost = _cost_of(kind)
+                if room >= cost and (parts := self._new_parts(kind, found[: room // cost])):
+                    room -= cost * len(parts)
                     level += self._record(kind, parts)
 
     def _new_parts(self, kind: Any, parts: list[Any]) -> list[Any]:
@@ -266,6 +269,12 @@ def _has_plain_attributes(cls: Any) -> bool:
         return False
     descriptors = (inspect.getattr_static(cls, name, None) for name in layout.names)
     return all(type(found) is types.MemberDescriptorType or not hasattr(found, "__set__") for found in descriptors)
+
+
+def _cost_of(cls: Any) -> int:
+    """Return how many of the ``MAX_PARTS`` an object of a class uses."""
+    is_copied_whole = layout_of(cls) is not None and not _has_plain_attributes(cls)
+    return SLOW_PART_COST if is_copied_whole else 1
 
 
 def _shallow_copies(layout: Layout, objects: list[Any]) -> list[Any]:

@@ -12,7 +12,7 @@ import numpy as np
 import pydantic
 import pytest
 
-from rpcnet._core.codec.snapshots import Snapshot
+from rpcnet._core.codec.snapshots import SLOW_PART_COST, Snapshot
 
 
 @dataclasses.dataclass
@@ -110,6 +110,16 @@ def test_a_part_that_occurs_twice_is_copied_once_even_in_a_cycle() -> None:
 def test_parts_beyond_the_limit_are_shared() -> None:
     value = [Plain(number) for number in range(4)]
     clone = Snapshot(value, max_parts=3).copy()
+    assert clone == value
+    assert list(map(operator.is_, clone, value)) == [False, False, True, True]
+
+
+def test_the_limit_is_lower_for_objects_that_must_be_copied_one_by_one() -> None:
+    class Watched(Plain):
+        number = property(lambda self: vars(self)["n"], lambda self, number: vars(self).update(n=number))
+
+    value = [Watched(number) for number in range(4)]
+    clone = Snapshot(value, max_parts=1 + 2 * SLOW_PART_COST).copy()
     assert clone == value
     assert list(map(operator.is_, clone, value)) == [False, False, True, True]
 
