@@ -14,7 +14,8 @@ The rules of this file:
   parameter cannot be told from a replaced one.
 * A parameter that only one side knows must be optional on that side. A server that does not know a parameter rejects
   the calls that use it.
-* A field that only the reader knows must be optional. A field that only the writer knows is ignored.
+* A field that only the reader knows must be optional. A field that only the writer knows is ignored, unless the
+  reader's class forbids unknown fields.
 * The members of some unions are sent as ``[name, value]``. Such a union does not match one of its members alone.
 * Two protobuf messages must have the same full name. Their fields are not compared, because protobuf has its own rules
   for changing them. A message also matches ``bytes``, because the other side may have registered its class as bytes.
@@ -433,8 +434,10 @@ class _Comparison:
             step = f"{path}, field {name}.{field_name} is not known to the {self._reader.who}"
             if self._has_unreadable_keys(unknown.type):
                 self._add_problem(f"{step}, which reads no dict with such keys")
-            else:
-                self._warn(f"{step}, which {'keeps it as an extra field' if keeps_others else 'ignores its value'}")
+            elif keeps_others:
+                self._warn(f"{step}, which keeps it as an extra field")
+            else:  # A description does not say whether a class forbids unknown fields.
+                self._warn(f"{step}, which ignores its value, or refuses it if the class forbids unknown fields")
 
     def _defaults(self, path: str, written: FieldSchema, read: FieldSchema) -> None:
         """Compare the defaults of a value that the writer may leave out."""
