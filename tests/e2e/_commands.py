@@ -79,10 +79,17 @@ def line_of(stream: Any) -> str:
     return line.rstrip()
 
 
+def address_of(popen: subprocess.Popen[str]) -> str:
+    """Wait until a command with ``--json`` is ready, and return its address."""
+    while "address" not in (event := json.loads(line_of(popen.stdout))):
+        pass  # A slow start is reported first.
+    return str(event["address"])
+
+
 @contextmanager
 def serving(*arguments: str, application: str = "_called:services") -> Iterator[Server]:
     with process("run", application, "--profile", "local", "--json", *arguments) as popen:
-        yield Server(popen, json.loads(line_of(popen.stdout))["address"])
+        yield Server(popen, address_of(popen))
 
 
 @contextmanager

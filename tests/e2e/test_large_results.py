@@ -1,9 +1,7 @@
 """A node stays a member of its cluster while it sends a result with a million objects."""
 
-import json
-
 import pytest
-from _commands import APPLICATIONS, SECRET, line_of, process
+from _commands import APPLICATIONS, SECRET, address_of, process
 
 import rpcnet
 
@@ -16,10 +14,9 @@ async def test_a_large_result_does_not_get_its_node_declared_failed(monkeypatch:
 
     security = rpcnet.Security.shared_secret(SECRET)
     with process("run", "_ledgers:Bank", "--name", "bank", "--json") as popen:
-        while "address" not in (event := json.loads(line_of(popen.stdout))):
-            pass  # A slow start is reported first.
+        seed = address_of(popen)
         async with (
-            rpcnet.Node("caller", bind="127.0.0.1:0", seeds=[event["address"]], security=security) as caller,
+            rpcnet.Node("caller", bind="127.0.0.1:0", seeds=[seed], security=security) as caller,
             caller.events(rpcnet.NodeJoined, rpcnet.NodeFailed) as events,
         ):
             for in_thread in (False, True):

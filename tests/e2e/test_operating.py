@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import attrs
 import pytest
-from _commands import SECRET, Outcome, Runner, Server, line_of, process, serving
+from _commands import SECRET, Outcome, Runner, Server, address_of, line_of, process, serving
 from click.testing import CliRunner
 
 from rpcnet.cli.app import app
@@ -31,7 +31,7 @@ class Pair:
 def pair() -> Iterator[Pair]:
     agent = ("agent", "--name", "b", "--profile", "local", "--json", "--seed")
     with serving("--name", "a", "--tag", "zone=eu") as a, process(*agent, a.address) as popen:
-        yield Pair(a, Server(popen, json.loads(line_of(popen.stdout))["address"]))
+        yield Pair(a, Server(popen, address_of(popen)))
 
 
 @pytest.fixture
@@ -227,7 +227,7 @@ def test_rejected_and_unreachable_connections_are_one_line_with_a_hint(
 @pytest.mark.slow
 def test_a_node_that_is_told_to_leave_exits_with_0_and_is_shown_as_left(pair: Pair, run: Runner) -> None:
     with process("agent", "--name", "c", "--profile", "local", "--json") as popen:
-        address = json.loads(line_of(popen.stdout))["address"]
+        address = address_of(popen)
         assert run("join", pair.b.address, "--node", address, "--json").value == {"alive": 3}
         assert run("leave", "--node", address).said == "left\n"
         assert popen.wait() == 0
