@@ -34,11 +34,13 @@ nav:
       - calls.md
       - asyncio.md
       - blocking.md
-      - gateway.md
-      - relay.md
       - balancing.md
       - resilience.md
       - nursery.md
+      - job-farm.md
+      - gateway.md
+      - relay.md
+      - grpc.md
   - Run a cluster:
       - production.md
       - security.md
@@ -47,9 +49,6 @@ nav:
       - operations.md
       - observability.md
       - troubleshooting.md
-  - Use cases:
-      - grpc.md
-      - job-farm.md
   - Scripts:
       - executor.md
       - porting.md
@@ -78,7 +77,6 @@ nav:
           - reference/workers.md
           - reference/state.md
           - reference/testing.md
-          - reference/gateway.md
           - reference/gateway-json.md
           - protocol.md
       - Clusters:

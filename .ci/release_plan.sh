@@ -46,7 +46,7 @@ declare -A pages_of=(
     [macos]=README.md
     [lowest]=docs/testing.md
     [newest]=docs/testing.md
-    [ssh]=docs/pipelines.md
+    [ssh]=docs/job-farm.md
     [slurm]=docs/long-runs.md
     [integrations]=docs/blocking.md
 )

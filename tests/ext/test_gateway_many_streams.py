@@ -1,4 +1,4 @@
-"""One gateway holds thousands of slow streams, with the limits of docs/reference/gateway.md."""
+"""One gateway holds thousands of slow streams, with the limits of docs/gateway.md."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def next_line(response) -> str:
 
 
 def test_the_manual_names_these_limits():
-    manual = (Path(__file__).parents[2] / "docs/reference/gateway.md").read_text(encoding="utf-8")
+    manual = (Path(__file__).parents[2] / "docs/gateway.md").read_text(encoding="utf-8")
     assert all(limit in manual for limit in (GATEWAY_OPTIONS, NODE_SETTING, f"ulimit -n {OPEN_FILES}"))
 
 

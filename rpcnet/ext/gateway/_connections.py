@@ -13,6 +13,10 @@ The rules of this file:
 * A connection that is closed to make room starts no call, because its client gets no response and may try again.
 * A connection without a request in progress is closed if it makes no progress for ``IDLE_TIMEOUT``, whether or not it
   has sent a token. Once its client has read a whole response, the keep-alive timeout applies instead.
+
+So the headers of a request must arrive within 30 to 60 seconds, while a client that keeps reading gets the whole
+response, however long that takes. While a handler does not read an upload, the gateway does not read the connection
+either, and only notices a disconnect later.
 """
 
 from __future__ import annotations

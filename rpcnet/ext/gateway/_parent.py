@@ -18,6 +18,14 @@ The rules of this file:
 * A signal starts the *drain*, in which the children finish their requests. Each child has a POSIX session of its own,
   so a terminal's Ctrl-C does not reach it, and it gets the signal only from the parent.
 * If the parent dies, the children are killed by the *reaper*, a small helper process.
+
+Apart from the port, the children share nothing. Each has its own limits, so a full child refuses a request even if
+another has room. Each imports ``--client-middleware``, as the parent does, and has its number in
+``RPCNET_WORKER_INDEX``. Each reads the certificates and keys at its start, so these must be regular files without a
+passphrase, and a TLS session can only be resumed in the child that began it.
+
+A blocked child is not replaced, but gets no further connections once about 40 wait for it. SIGTERM to one child drains
+and replaces it. SIGHUP to the parent kills all children, just as it ends a gateway with one process.
 """
 
 from __future__ import annotations

@@ -13,6 +13,11 @@ The rules of this file:
 * SIGTERM and SIGINT start the *drain*: new connections are refused, and running requests get ``drain_timeout`` seconds.
   After that, they get an error, and a moment to read it. A further SIGINT ends them immediately.
 * The exit code is 1 if the end of the drain has cut off a request. Otherwise it is 130 after SIGINT, and else 0.
+
+``/readyz`` fails once the cluster is *lost*: every known node and seed has been tried, and none has been reachable for
+10 seconds. Trying many silent machines can take over a minute. One missing service does not make the gateway unready,
+because that would cut off the other services. Threads or blocking code of ``--client-middleware`` can delay the exit by
+at most 20 seconds beyond the drain.
 """
 
 from __future__ import annotations

@@ -22,6 +22,9 @@ Four things could make the patience wrong, and each has a remedy:
 * The clients may change. So the patience expires soon after the last disconnect. A refusal does not prolong it.
 * Refusals prevent the long waits that would confirm or correct the patience. So a few requests become *probes*: instead
   of being refused, they wait in the gateway, where a client that leaves has wasted no work of a node.
+
+Methods with streams are not judged. If requests arrive at three times the workers' capacity, the workers still complete
+at least 85 % of that capacity in time. Learning the patience takes two to four times as long as the patience.
 """
 
 from __future__ import annotations

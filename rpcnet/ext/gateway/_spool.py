@@ -2,6 +2,10 @@
 
 HTTP/1.0, which nginx speaks to its upstreams by default, has no chunks. A body without a length ends when the
 connection is closed, so a download that fails would look complete.
+
+Only a mounted gateway needs a spool, because ``rpcnet gateway`` resets the connection instead. The files may take 1 GiB
+together; beyond that, the status is 505. A mounted gateway also keeps downloads from being compressed, which would hide
+a failure.
 """
 
 from __future__ import annotations

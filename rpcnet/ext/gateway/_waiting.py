@@ -3,6 +3,9 @@
 An autoscaler only starts a worker if it sees demand. So the number of waiting requests must appear in some metrics,
 and only once. If the gateway's own metrics are being scraped, they show the number. Otherwise the gateway's client
 reports the number to a node, which shows it in its metrics. ``UnseenDemand`` is the part of the client that does so.
+
+If the last worker was also the last node, nobody tells the gateway that it has gone. A request then only counts as
+waiting after an attempt to reach that worker has failed.
 """
 
 from __future__ import annotations
