@@ -16,6 +16,11 @@ The rules of this file:
   imported for an annotation that uses it.
 * A value is *customised* if the application has defined a serializer for it. Only pydantic may write such a value,
   because only pydantic runs that serializer, which may hide something.
+
+Protobuf's own code converts the JSON of a message. Its parser is lenient: it skips characters that are not base64, and
+accepts ``""`` or ``[]`` as an empty message in a field. Requests may use the names of the ``.proto`` file, and numbers
+for 64-bit integers and enums. In a query string, a message is JSON, so a ``Timestamp`` needs its quotes. ``rpcnet
+call`` calls a method with messages as the gateway does, so its output then also lacks what a model hides.
 """
 
 from __future__ import annotations

@@ -21,6 +21,17 @@ The rules of this file:
 
 ``has_validator(cls)`` means that pydantic has built a class, whether or not the user has written validators for it. A
 *row class* is mapped to a database table by SQLAlchemy, and is never created by pydantic.
+
+Validators can notice these differences from FastAPI:
+
+* If a union is sent as ``[name, value]``, its validators get only the value. If pydantic would choose another member, a
+  last run gets an object of the named member, and the request is refused if that run gives different data.
+* A name is only replaced by its alias where the annotations expect that field. If a validator moves data to another
+  place, or parses it out of a string, the client has to use aliases in that data.
+* In the default style, validators only get values of the annotated types, in rpcnet's notation. A field with several
+  ``AliasChoices`` is passed under its first alias. A field with an ``AliasPath`` must be sent under its name.
+* A validator in ``Annotated`` also works on a parameter, and on the field of a plain dataclass. If rpcnet converts that
+  value, and it contains neither a class nor an enum, the validator gets an object, such as a ``date``.
 """
 
 from __future__ import annotations

@@ -15,6 +15,9 @@ The rules of this file:
   descriptions are *renewed* (fetched again) for the OpenAPI document, and for a request that no version accepts. Until
   that succeeds, the old descriptions stay in use.
 * A service without workers keeps its last descriptions, so that its methods are unavailable rather than unknown.
+
+Unless the service's ``version`` is raised, the newest version is the one that the gateway has seen last. Middleware may
+see an invalid request twice for each version.
 """
 
 from __future__ import annotations

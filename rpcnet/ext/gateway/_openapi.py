@@ -6,6 +6,13 @@ into the document's ``components``.
 
 A class is called ``Service.Class`` in results and ``Service.Class-Input`` in arguments. During an upgrade it may have
 several versions, which get numbers.
+
+Excluded fields only appear in ``Service.Class-Input``, without their defaults. A protobuf message has one schema for
+both directions. The schema of a stream describes one item, and ``x-itemSchema`` repeats it; for events, it also allows
+a whole event, because tools that validate responses see those. An array without a declared shape has up to four levels.
+
+The server URL is ``.``, so that the document works behind a proxy that strips a prefix. A mounted gateway uses its ASGI
+``root_path`` instead.
 """
 
 from __future__ import annotations
