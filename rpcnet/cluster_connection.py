@@ -84,8 +84,7 @@ def connect_cluster(
             only of relays: ``"ws://host:port"`` or ``"wss://host"``.
         join: with ``"background"``, entering succeeds without a seed. Calls raise ``NoWorkers`` until a seed answers.
             Such a client uses IPv4, unless its seeds had only IPv6 addresses when it was opened.
-        name: the name in the client's certificate; default ``"client-<6 random letters>"`` or, with
-            :meth:`Security.files`, the one in the given certificate.
+        name: the name in the client's certificate; by default that of :meth:`Security.files`, or else a random name.
         security: the credentials and what is verified; default :meth:`Security.default`.
         config: limits and timeouts.
         balancing: chooses among the matching workers; by default the owner of a key, and otherwise the least busy.
