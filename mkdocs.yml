@@ -21,7 +21,6 @@ nav:
       - services.md
       - handlers.md
       - values.md
-      - contract-versions.md
       - errors.md
       - middleware.md
       - workers.md
@@ -67,10 +66,7 @@ nav:
           - reference/project-files.md
       - Services and calls:
           - reference/services.md
-          - reference/values.md
-          - reference/frames.md
-          - reference/classes.md
-          - reference/published-classes.md
+          - reference/types.md
           - reference/errors.md
           - reference/middleware.md
           - reference/streaming.md

@@ -132,7 +132,7 @@ def test_a_step_that_fails_after_it_has_passed_is_due_again(run):
 def test_a_change_to_the_code_voids_all_steps_and_a_change_to_the_manual_only_its_readers(run, change):
     release(run)
     change("CHANGELOG.md")
-    change("docs/reference/values.md")
+    change("docs/reference/types.md")
     assert release(run) == ({"manual"}, True)
     change("docs/long-runs.md")
     assert release(run) == ({"manual", "slurm"}, True)

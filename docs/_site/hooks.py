@@ -56,7 +56,7 @@ SEARCHES = {
     "mTLS": "security",
     "key rotation": "security",
     "consistent hashing": "balancing",
-    "schema evolution": "contract-versions",
+    "schema evolution": "values",
     "zero-downtime": "operations",
     "peer-to-peer": "trio",
     "simulator": "testing",

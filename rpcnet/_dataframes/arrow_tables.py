@@ -8,6 +8,9 @@ categorical type: an array of categories, and an index into it for each row.
 In Arrow's *view* types (``string_view``, ``binary_view``), each value is a reference into a common buffer. Views may
 overlap, so validating them could take quadratic time. They are therefore sent as plain strings, with a mark in the
 metadata of their field, from which the receiver turns them into views again.
+
+The chunks of a dictionary column may together have more categories than its index type can count, as after
+``concat_tables``. Such a column arrives with a wider index type.
 """
 
 from __future__ import annotations

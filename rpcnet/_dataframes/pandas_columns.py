@@ -2,7 +2,7 @@
 
 A column of plain numbers is packed as its ndarray. Any other column, axis or special cell becomes a list that starts
 with a word for its kind. For example, the ``Int64`` column ``[7, <NA>]`` becomes ``["masked", [7, 0], [False, True]]``,
-with two ndarrays. docs/reference/frames.md has the whole grammar, and ``pandas_frames.py`` puts the parts together.
+with two ndarrays. docs/protocol.md has the whole grammar, and ``pandas_frames.py`` puts the parts together.
 
 An *axis* is the index of the rows or of the columns, and its values are *labels*. A *level* is a list of distinct
 labels, to which *codes* refer by position: a level of a MultiIndex, or the categories of a categorical column. A *cell*

@@ -16,6 +16,13 @@ that pandas keeps with each frame and series.
 
 A *free value* takes no space in a message, as a null does in Arrow. Their number is limited, because a short message
 could otherwise stand for a huge frame; see ``free_values.py``.
+
+These details change when a frame is sent:
+
+* A time zone with a fixed offset loses its name. UTC from any library, such as pydantic or dateutil, arrives as
+  ``datetime.UTC``. The exceptions are the UTC zones of zoneinfo and pytz, which are kept.
+* Labels and names whose class is a subclass of ``str``, such as those from ``read_sql_table``, arrive as plain ``str``.
+* If the receiver has pandas 2.2, a column with the dtype ``str`` arrives with the dtype ``string[pyarrow_numpy]``.
 """
 
 import contextlib

@@ -2,6 +2,12 @@
 
 Each is sent as the equal builtin, such as ``float`` or ``datetime``, and the sender may also pass that builtin.
 ``_types/custom_types.py`` uses ``TYPES``, at the end of this file.
+
+Some unions with these scalars are ambiguous:
+
+* A union accepts a builtin in place of a scalar only if exactly one of its scalars is sent as that builtin. So
+  ``np.int64 | None`` accepts ``5``, and ``np.int32 | np.int64`` does not.
+* If a field names both the scalar and its builtin, as in ``float | np.float64``, the value arrives as the builtin.
 """
 
 from __future__ import annotations

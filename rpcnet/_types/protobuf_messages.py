@@ -7,6 +7,10 @@ The rules of this file:
 * Only protobuf's own code writes and reads the bytes and the JSON of a message.
 * A message with a missing required field is invalid in both directions, although protobuf's parsers accept it.
 * Everything that a call needs is imported here, because a request must not cause an import.
+
+A pydantic model needs ``arbitrary_types_allowed=True`` for a field with a message. A message of betterproto that has a
+``oneof`` or a nested message raises ``ConfigError`` until it is registered, because its fields do not show which of
+them are set.
 """
 
 from __future__ import annotations

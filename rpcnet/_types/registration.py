@@ -44,6 +44,11 @@ def register_type(cls: type[T], *, sent_as: Any, encode: Callable[[T], Any], dec
     If one of the functions raises, the value is rejected like one of a wrong type, with the message of the exception.
     They may run in any thread, and several times for one value.
 
+    The annotation chooses the conversion, so a peer cannot choose one, and ``Any`` does not accept registered classes.
+    A registration replaces rpcnet's own conversion of frames, scalars and protobuf messages. A message is compatible
+    with ``bytes``, so programs can drop such a registration one at a time. ``check_service`` generates objects by
+    decoding random values of ``sent_as``; if few of those are valid, pass it ``strategies``.
+
     Args:
         cls: the class. ``encode`` also gets the objects of its subclasses.
         sent_as: any annotation that a service can use, except a stream.

@@ -2,6 +2,9 @@
 
 Importing this module registers ``torch.Tensor``: ``from rpcnet.ext.torch import Tensor``. A tensor must be dense and in
 main memory. It arrives with its elements, type and shape, but without gradients.
+
+Quantized and 8-bit float types are rejected. A result is always copied. The annotation ``Tensor`` does not specify a
+dtype, so numbers from JSON arrive as ``float64`` or ``int64``.
 """
 
 from __future__ import annotations

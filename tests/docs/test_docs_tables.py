@@ -155,7 +155,7 @@ KINDS = {"enum.Enum", "NewType", "TypeAlias", "type", "NamedTuple", "TypedDict"}
 
 def shown(*, kept: bool) -> list[str]:
     """Return the annotations in the tables: the supported ones, or the unsupported ones."""
-    rows = tables_of(REFERENCE / "values.md", "Types")
+    rows = tables_of(REFERENCE / "types.md", "Types")
     return [text for row in rows if (len(row) == 3) is kept for text in code(row[0]) if text not in KINDS]
 
 
@@ -261,7 +261,7 @@ CHANGES: list[tuple[Any, Any]] = [
 
 
 def test_every_change_of_a_contract_is_as_compatible_as_documented() -> None:
-    _, *rows = tables_of(DOCS / "contract-versions.md", "Compatible changes")  # a new method has no old contract
+    _, *rows = tables_of(DOCS / "values.md", "Compatible changes")  # a new method has no old contract
     for (change, *cells), (old, new) in zip(rows, CHANGES, strict=True):
         found = [not differences(*pair) for pair in ((old, new), (new, old))]
         assert [{"yes": True, "no": False}[re.split(r"\W", cell)[0]] for cell in cells] == found, change
