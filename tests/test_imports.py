@@ -236,6 +236,15 @@ def test_a_node_imports_neither_the_dashboard_nor_openssl_unless_its_settings_ne
     assert ("OpenSSL" in found) is (engine_name() == "aioquic")
 
 
+@pytest.mark.slow
+def test_a_node_imports_the_support_for_pydantic_and_batches_only_if_the_program_asks_for_it() -> None:
+    optional = {"rpcnet._types.pydantic_classes", "rpcnet._handlers.batcher", "rpcnet._services.inheritance"}
+    assert optional & imported_by(PLAIN_NODE) == set()
+    # A value of type Any may be a model, so the import must not wait for a call.
+    found = imported_by(f"import pydantic\n{WORDS}\nrpcnet.Node(services=[Greeter()])")
+    assert "rpcnet._types.pydantic_classes" in found
+
+
 RESUMING_SCRIPT = """
 import dataclasses, pathlib, pickle, rpcnet, rpcnet.ext.sync
 

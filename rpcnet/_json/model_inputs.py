@@ -53,13 +53,13 @@ from rpcnet._core.codec.copies import copied
 from rpcnet._core.codec.scalars import Conversion, Mismatch, constrained
 from rpcnet._types.annotations import describe, extra_of, fields_of, parts, union_members, union_tags
 from rpcnet._types.constraints import constraints_of, for_pydantic, has_constraints, has_input_validator
-from rpcnet._types.core_schemas import CoreSchema, gets_input
+from rpcnet._types.core_schemas import CoreSchema, class_parts, gets_input
 from rpcnet._types.delegation import check_lengths
 from rpcnet._types.fields import UNSET_KEY
 from rpcnet._types.forms import Form
 from rpcnet._types.levels import Annotation, strip
 from rpcnet._types.models import forbids_unknown_fields, model_of
-from rpcnet._types.pydantic_classes import class_parts, encoders_of, runs_code, validates_by_name
+from rpcnet._types.pydantic_classes import encoders_of, runs_code, validates_by_name
 from rpcnet._types.pydantic_kinds import has_validator, is_root_model
 from rpcnet._types.rows import is_row_class
 

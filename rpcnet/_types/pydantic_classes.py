@@ -48,9 +48,7 @@ import msgspec
 from rpcnet._util.introspection import own_annotations
 
 from .adapters import Adapter, field_adapters
-from .core_schemas import CoreSchema, gets_input, is_foreign_validator
-from .core_schemas import class_parts as class_parts  # noqa: PLC0414
-from .core_schemas import has_iterators as has_iterators  # noqa: PLC0414
+from .core_schemas import CoreSchema, class_parts, gets_input, has_iterators, is_foreign_validator
 from .fields import EXTRA_KEY, UNSET_KEY, Field, Model, Unsupported, empty_object, is_default
 from .input_keys import InputKeys, copied_data, has_ambiguous_keys, input_keys
 from .iterables import with_limited_lists, with_lists

@@ -34,10 +34,10 @@ from itertools import chain, compress, islice, repeat
 from typing import Any
 
 from rpcnet._types.arrays import is_array
+from rpcnet._types.core_schemas import has_iterators
 from rpcnet._types.custom_types import custom_type_of
 from rpcnet._types.levels import COLLECTIONS
 from rpcnet._types.models import is_model
-from rpcnet._types.pydantic_classes import has_iterators
 from rpcnet._types.pydantic_kinds import is_pydantic_model
 
 from .buffer_copies import shared_copy

@@ -24,7 +24,7 @@ from random import Random
 from typing import Any, Protocol
 from urllib.parse import unquote
 
-import attrs
+import msgspec
 import trio
 from trio.lowlevel import enable_ki_protection
 
@@ -84,25 +84,23 @@ class Seed(Protocol):
         ...
 
 
-@attrs.frozen
-class AddressSeed:
+class AddressSeed(msgspec.Struct, frozen=True):
     """The address of a node."""
 
     label: str
-    is_static: bool = attrs.field(default=True, init=False)
+    is_static: bool = True
 
     async def find(self, environment: Environment, rng: Random) -> Sequence[str]:
         return (self.label,)
 
 
-@attrs.frozen
-class NameSeed:
+class NameSeed(msgspec.Struct, frozen=True):
     """A DNS name; each of its addresses is a seed."""
 
     label: str
     name: str
     port: int
-    is_static: bool = attrs.field(default=False, init=False)
+    is_static: bool = False
 
     async def find(self, environment: Environment, rng: Random) -> Sequence[str]:
         """Return the addresses of the name. A checkpoint.
@@ -113,13 +111,12 @@ class NameSeed:
         return [format_address((ip, self.port)) for ip in await environment.lookup(self.name)]
 
 
-@attrs.frozen
-class ServiceSeed:
+class ServiceSeed(msgspec.Struct, frozen=True):
     """A DNS service: each address of the targets in its SRV records is a seed."""
 
     label: str
     name: str
-    is_static: bool = attrs.field(default=False, init=False)
+    is_static: bool = False
 
     async def find(self, environment: Environment, rng: Random) -> Sequence[str]:
         """Return the addresses of the targets, in the order of their records. A checkpoint.
@@ -170,13 +167,12 @@ def in_order(records: Sequence[ServiceRecord], rng: Random) -> list[ServiceRecor
     return ordered
 
 
-@attrs.define(eq=False)
-class FileSeed:
+class FileSeed(msgspec.Struct, eq=False):
     """A file with addresses, one or more per line; a ``#`` starts a comment."""
 
     label: str
     path: str
-    is_static: bool = attrs.field(default=False, init=False)
+    is_static: bool = False
     _logged: bytes | str | None = None
     """What was logged last: the content with invalid lines, or an error."""
 
@@ -236,13 +232,12 @@ def _addresses_in(path: str, text: str) -> tuple[list[str], list[str]]:
     return addresses, problems
 
 
-@attrs.define(eq=False)
-class CustomSeed:
+class CustomSeed(msgspec.Struct, eq=False):
     """A source from the application."""
 
     label: str
     source: SeedSource
-    is_static: bool = attrs.field(default=False, init=False)
+    is_static: bool = False
     _logged: tuple[str, ...] = ()  # The problems of the last answer, which are not logged again.
 
     async def find(self, environment: Environment, rng: Random) -> Sequence[str]:
