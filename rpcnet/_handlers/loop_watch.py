@@ -16,7 +16,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 
-import msgspec
+import attrs
 
 from .step_queue import StepQueue
 
@@ -30,7 +30,8 @@ _USE_PROCESSES = (
 )
 
 
-class LoopWatch(msgspec.Struct, eq=False):
+@attrs.define(eq=False)
+class LoopWatch:
     """Detects handlers that block the event loop."""
 
     limit: float
@@ -41,13 +42,13 @@ class LoopWatch(msgspec.Struct, eq=False):
     """Called for each step that is too long, with its seconds and the name of its method."""
     in_threads: Callable[[float], Sequence[str]] = lambda _: ()
     """Returns the methods that have had a thread since a time."""
-    step_queue: StepQueue = msgspec.field(default_factory=StepQueue)
+    step_queue: StepQueue = attrs.field(factory=StepQueue)
     """Makes the node read its port between the long steps of handlers; see ``step_queue.py``."""
     _blocked_at: float = -math.inf
     """When a step that was too long has last ended."""
-    _reported: dict[str, float] = msgspec.field(default_factory=dict)
+    _reported: dict[str, float] = attrs.field(factory=dict)
     """When each warning was last logged."""
-    _unreported: dict[str, int] = msgspec.field(default_factory=dict)
+    _unreported: dict[str, int] = attrs.field(factory=dict)
     """How often each warning has been left out since then."""
 
     def on_step(self, name: str, begun: float) -> None:

@@ -31,7 +31,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import NamedTuple, Protocol
 
-import msgspec
+import attrs
 
 from rpcnet._clients.targets import Target
 from rpcnet._clients.wait_reasons import STALL, Explanation, WaitReason, report_stall
@@ -95,12 +95,13 @@ class _Caller(CodeCaller, Protocol):
     def has_backlog(self, target: Target) -> bool: ...
 
 
-class Farm(msgspec.Struct, eq=False):
+@attrs.define(eq=False)
+class Farm:
     """The stages of one ``scatter``, and what its window and its callers tell each other."""
 
     on_change: Callable[[], object] | None = None
     """Called in the thread of a caller when ``supply`` may have changed; None once the ``scatter`` has ended."""
-    supply: Supply | None = msgspec.field(default_factory=Supply)
+    supply: Supply | None = attrs.field(factory=Supply)
     """The sum over all stages; None while the window waits for the first connections.
 
     If a method is scattered and the window follows the farm, the window sets None. ``Stage.poll`` replaces it when the
@@ -117,9 +118,9 @@ class Farm(msgspec.Struct, eq=False):
     """The number of items that have been taken."""
     held_by: WaitReason | None = None
     """Why no further item may be taken now; None if one may."""
-    stages: dict[object, Stage] = msgspec.field(default_factory=dict)
+    stages: dict[object, Stage] = attrs.field(factory=dict)
     """The stages, by their caller, method and selector."""
-    code: CodeCheck = msgspec.field(default_factory=CodeCheck)
+    code: CodeCheck = attrs.field(factory=CodeCheck)
     """Warns if the workers run different code."""
 
     @property
@@ -174,7 +175,8 @@ class Farm(msgspec.Struct, eq=False):
         self.code.stop()
 
 
-class Stage(msgspec.Struct, eq=False):
+@attrs.define(eq=False)
+class Stage:
     """The calls of one method that the items of a ``scatter`` make."""
 
     farm: Farm
@@ -182,7 +184,7 @@ class Stage(msgspec.Struct, eq=False):
     target: Target
     calls: float
     """How many calls the items have made so far; infinite if every item makes one."""
-    supply: Supply = msgspec.field(default_factory=Supply)
+    supply: Supply = attrs.field(factory=Supply)
     interval: float = _FIRST_INTERVAL
     """The seconds until the next poll."""
     age: float = 0.0

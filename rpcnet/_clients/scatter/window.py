@@ -50,7 +50,6 @@ from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
 import attrs
-import msgspec
 
 from rpcnet._clients.captured import CallInTask
 from rpcnet._clients.nursery import check_concurrency
@@ -76,7 +75,8 @@ _ITEM_OVERHEAD = 1024
 _LARGE_BYTES = 64 << 10
 
 
-class ItemRecord(msgspec.Struct, eq=False):
+@attrs.define(eq=False)
+class ItemRecord:
     """The state of one item, from its call until its result is read."""
 
     item: Any
