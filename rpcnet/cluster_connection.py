@@ -83,7 +83,6 @@ def connect_cluster(
             the same address family, IPv4 or IPv6, which is detected while entering. Alternatively, the list may consist
             only of relays: ``"ws://host:port"`` or ``"wss://host"``.
         join: with ``"background"``, entering succeeds without a seed. Calls raise ``NoWorkers`` until a seed answers.
-            Such a client uses IPv4, unless its seeds had only IPv6 addresses when it was opened.
         name: the name in the client's certificate; by default that of :meth:`Security.files`, or else a random name.
         security: the credentials and what is verified; default :meth:`Security.default`.
         config: limits and timeouts.
