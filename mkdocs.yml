@@ -70,7 +70,6 @@ nav:
           - reference/errors.md
           - reference/middleware.md
           - reference/streaming.md
-          - reference/workers.md
           - reference/state.md
           - reference/testing.md
           - reference/gateway-json.md

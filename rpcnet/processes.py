@@ -64,6 +64,37 @@ class ProcessPool:
     Entering the node waits for the first process. It raises ``NodeCrashed`` with the traceback if none can start, and
     ``ConfigError`` on Windows. In a simulated cluster, the handlers run in the node.
 
+    A worker process inherits the environment, the working directory, ``sys.path``, ``sys.argv`` and the interpreter's
+    options, and the start method and the authentication key of ``multiprocessing``, as they were when the pool was
+    created. The start method is set after the application has been imported, so changing it later needs ``force=True``.
+    A script that is run again is the module ``__mp_main__``. The log warns if two processes start with the same state
+    of a random generator.
+
+    Unless you have set them, ``OMP_NUM_THREADS``, ``VECLIB_MAXIMUM_THREADS``, ``POLARS_MAX_THREADS``,
+    ``NUMBA_NUM_THREADS`` and ``MALLOC_ARENA_MAX`` are set to each process's share of the cores. Set Numba's variable
+    yourself if a handler calls ``numba.set_num_threads``. Each worker process takes seven file descriptors of its node.
+    If the soft limit of open files is too low for that, the node raises the limit, and the worker processes inherit the
+    new limit. If the hard limit is too low, the error names ``ulimit -n``.
+
+    Constructors and factories always run in the main thread. So a connection that belongs to a thread is better opened
+    in ``__enter__``. Periodic methods, ``@loaded`` methods and the validators of arguments may run in other threads,
+    even with ``concurrency=1``.
+
+    Worker processes ignore SIGTERM, SIGINT and SIGHUP, so that they can finish their calls while the node drains.
+    Afterwards they run the ``__exit__`` or ``__aexit__`` of their services, which have as long as the node's own
+    services, or five minutes if the process is being replaced. At such a clean exit, the files that a service has left
+    open are flushed.
+
+    Memory is measured four times a second while the process has calls. On Linux, the pages of mapped files, such as
+    model weights and libraries, do not count, unless the process has its own changed copy of a page, or the file is on
+    a ``tmpfs``. A call with ``end_if_moved=True`` only counts towards ``max_calls`` when it ends, because subscribers
+    return after each replacement.
+
+    If the node's middleware gives up on a call, the caller gets its response immediately, but the call counts towards
+    the limits until its handler has ended. An array among the arguments is a numpy array if the node has imported
+    numpy. Otherwise it is an object with the attributes ``shape``, ``element`` for its type, and ``data`` for its
+    bytes.
+
     Args:
         app: ``"module:attribute"``, as for ``rpcnet run``: a service class, a service object, a sequence of these,
             or a function that returns one of these. Or the service class itself, or a list of classes. If a class is
@@ -187,6 +218,9 @@ class ProcessPool:
         A process is stopped when its successor is ready and its own calls have finished, so no call fails. If a new
         process cannot start, or has a different contract, that is logged and the old processes keep running. Can be
         called from any thread; does nothing while no node runs the pool.
+
+        A second reload during a reload starts it again. Under ``rpcnet run``, SIGHUP also passes changed
+        ``[arguments]`` from the settings file to the new processes, but ends the node if its terminal has closed.
         """
         for reload in tuple(self._on_reload):
             reload()

@@ -10,6 +10,14 @@ The rules of this file:
   only for the moment in which the parent of a fork exits.
 * Only known processes and process groups are reaped, because the program may be waiting for the exit code of any other
   child.
+
+If any other descendant of the script loses its parent in that moment, it becomes the script's child too, and
+``os.wait()`` sees it. rpcnet reaps such orphans if they are in the process group of a worker. Two kinds of orphans
+remain as zombies until the script ends:
+
+* background commands of the script itself, as from ``os.system("command &")``;
+* a task's subprocesses in another process group, as with ``start_new_session=True``, ``timeout`` or a pool of the
+  task's own, if they outlive their parent.
 """
 
 from __future__ import annotations

@@ -14,6 +14,27 @@ The rules of this file:
   privileges.
 * A fork becomes a child of this program, so it is not affected if the server is killed. The next start of a worker
   process replaces a dead server, unless that server has never forked anything.
+
+A forked worker process, or *fork*, becomes a child of the script, or of the host's node, so ``os.getppid()`` and
+psutil's ``children()`` work as usual. A fork inherits the same things as a spawned process, has its own random
+generators, and runs its exit handlers. In the following cases, a fork would differ from a spawned process, so the
+worker process is spawned instead:
+
+* The pool or its host has ``env=``. So any variable there, such as ``env={"SPAWNED": "1"}``, turns the fork server off.
+* You have a ``sitecustomize`` or a ``usercustomize`` module.
+* A ``.pth`` file starts a thread, keeps a file open, or imports a library, as those of coverage.py and tracing agents
+  do. The ``.pth`` files of editable installations do not count.
+* The process replaces another, and since the server's start, the script has changed its standard output or error, its
+  umask, its resource limits, its user, or the signals that it ignores.
+* The script cannot become the fork's parent, as in a sandbox that forbids ``prctl``.
+
+Some differences remain. In a fork, ``ps`` and ``/proc`` show the server's command line and environment, the hashes of
+strings have the same seed as in the other forks, and the ``.pth`` files are those of the server's start.
+
+If the server is killed, the workers go on, and the next replacement starts a new server. While the server is suspended,
+as by a debugger, no worker starts. If the script is killed, the server and the workers end. There is one exception: if
+the script is killed in the middle of a worker's start, and has itself forked a child during that start, the server and
+the unfinished worker stay until that child ends.
 """
 
 from __future__ import annotations

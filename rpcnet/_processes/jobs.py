@@ -20,6 +20,16 @@ The rules of this file:
 * If the jobs of one caller have failed in several processes, its inputs are probably bad. Its failures then do not
   count, until one of its jobs succeeds.
 * The judge knows a process by its index in the pool, because a restarted process with that index uses the same device.
+
+The processes of a pool share a machine and their code, so an invalid input is a likelier cause than a broken process.
+Two rules therefore differ from those for nodes:
+
+* At most half of the processes pause without proof that they are broken. The proof is a job that has failed in the
+  process, and then succeeded in another one. If all jobs of one caller fail, in several processes, the node blames that
+  caller's inputs, and pauses no process for them.
+* A retry waits for another process for at most half of the time until its deadline, or half of ``queue_timeout`` if
+  that is shorter. Then it takes any process, even one in which it has failed. A retry with neither a deadline nor a
+  ``queue_timeout`` waits for as long as the jobs in the other processes take.
 """
 
 from __future__ import annotations

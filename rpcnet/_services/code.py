@@ -22,6 +22,21 @@ The rules of this file:
 * A file is read once for each import, because a later edit does not change what the process runs.
 * Digests are for noticing mistakes. They are short, and offer no security. But every client may read them, so they must
   not reveal a password in a file; see :func:`_digest_of_source`.
+
+What a user notices:
+
+* Line endings and the block below ``if __name__ == "__main__":`` are ignored, so you can edit the part of a script that
+  calls the cluster. Any other edit counts, even in a comment. A file that was saved while a worker process started
+  counts as a version of its own, because the process may have imported either the old or the new content.
+* Two processes differ if both have imported a file, and its content differs. So nodes that serve different sets of
+  classes have different digests in ``rpcnet members``, but cause no warning.
+* The caller's own files are compared too, if the caller has imported the class that the nodes serve. They are not
+  compared if, in the caller's class, the body of the called method is only ``...`` or ``raise NotImplementedError``.
+  The caller reads each file when it first needs that file.
+* There is no warning for calls outside of a ``scatter``, or in simulations.
+* The warning goes to the logger ``rpcnet.client``, a second after the first difference or at the end of the ``scatter``
+  block. A program does not repeat the same warning within a minute. When a client meets a new digest, it asks that node
+  for the list of files, and the end of the block waits up to a second for the response.
 """
 
 from __future__ import annotations
