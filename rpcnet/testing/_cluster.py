@@ -214,6 +214,10 @@ class SimulatedCluster(Processes, NetworkFaults):
         The program opens its own nodes, servers or clients, whose default security is that of the cluster. It has
         virtual time and seeded randomness. An undeclared exception in it or in its handlers fails the run.
 
+        While a schedule plays, a program that raises ``JoinError`` is restarted after a second. The handle's ``node``
+        is the first node that the program opens, which may not have joined yet. For an asyncio program too, it is the
+        Trio ``Node``. Of a ``ThreadPoolExecutor``, only ``max_workers`` has an effect.
+
         Args:
             program: an async function. :meth:`bounce` calls it again.
             *args: its arguments. They survive its crashes, like a database.

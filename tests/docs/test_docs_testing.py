@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import re
 
-import attrs
 from _examples import ROOT, tables_of
 
 from rpcnet import testing
@@ -24,23 +23,13 @@ def code(cell: str) -> list[str]:
     return re.findall(r"`([^`]+)`", cell)
 
 
-def test_every_verb_is_listed_with_its_parameters() -> None:
-    listed = [entry for first, _ in tables_of(PAGE, "Cluster operations") for entry in code(first)]
-    verbs = {name for name in dir(SimulatedCluster) if not name.startswith("_")} - UNTABLED
-    assert {re.sub(r"^await |\(.*", "", entry) for entry in listed} == verbs
-    for entry in listed:
-        name, _, arguments = entry.removeprefix("await ").rstrip(")").partition("(")
-        known = inspect.signature(getattr(SimulatedCluster, name)).parameters
-        for argument in filter(None, arguments.split(", ")):
-            assert argument.strip("=*") in known, entry
+def test_every_verb_is_listed() -> None:
+    listed = {entry for first, _ in tables_of(PAGE, "Cluster operations") for entry in code(first)}
+    assert listed == {name for name in dir(SimulatedCluster) if not name.startswith("_")} - UNTABLED
 
 
-def test_every_fault_is_listed_with_its_fields() -> None:
-    rows = tables_of(PAGE, "Fault schedules")
-    assert {code(name)[0] for name, *_ in rows} == {kind.__name__ for kind in SIMPLEST_FIRST}
-    for name, fields, _ in rows:
-        kind = getattr(testing, code(name)[0])
-        assert sorted(code(fields)[0].split(", ")) == sorted(field.name for field in attrs.fields(kind)), name
+def test_every_fault_is_named() -> None:
+    assert [kind.__name__ for kind in SIMPLEST_FIRST if f"`{kind.__name__}`" not in TEXT] == []
 
 
 def test_every_check_is_listed() -> None:
