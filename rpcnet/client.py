@@ -18,7 +18,7 @@ from typing import Any, Literal, Protocol, TypeVar, TypeVarTuple, Unpack, cast, 
 
 import attrs
 
-from ._clients.all_workers import call_each, node_caller
+from ._clients.all_workers import call_each, check_choice_was_not_needed, node_caller
 from ._clients.argument_copies import copied_arguments, sends_arguments
 from ._clients.by_name import MethodsByName
 from ._clients.cluster_caller import ClusterCaller
@@ -375,7 +375,7 @@ class ClusterClient:
             concurrency: how many workers are called concurrently.
             processes: ``"one"`` to call one worker process of each node, or ``"all"`` to call every process. With
                 ``"all"``, a node's result is a list with one result for each process, or the error of the first process
-                that has failed. Without a choice, a node with several processes has :class:`FailedPrecondition`.
+                that has failed. The choice is required if a node has several processes.
 
         Returns:
             A dictionary with the :class:`NodeInfo` of each node as the key, and as the value its result or the
@@ -383,7 +383,7 @@ class ClusterClient:
             has :class:`DeadlineExceeded`.
 
         Raises:
-            ConfigError: an argument is wrong, or the method has a stream.
+            ConfigError: an argument is wrong, the method has a stream, or ``processes`` is missing.
             NoWorkers: this client knows of no worker, and reaches no node that could tell it of one.
         """
         check_run(self._caller.thread)
@@ -410,4 +410,7 @@ class ClusterClient:
             raise NoWorkers(
                 f"cannot call {target.full_name} on all workers: this client reaches no node of its cluster"
             )
-        return await call_each(nodes, call_node, method=target.full_name, within=within, concurrency=concurrency)
+        results = await call_each(nodes, call_node, method=target.full_name, within=within, concurrency=concurrency)
+        if processes is None:
+            check_choice_was_not_needed(results)
+        return results

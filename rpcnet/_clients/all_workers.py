@@ -6,7 +6,7 @@ The rules of this file:
   ``DeadlineExceeded``, which says whether it was called at all.
 * Only the author knows whether a broadcast is meant for one worker process of each node, or for all of them: a backup
   must run once, but a cache must be cleared everywhere. Without that choice, a node with several processes is not
-  called, and its entry is an error.
+  called, and the broadcast raises an error. An entry would go unnoticed in a program that ignores the result.
 * To reach all processes of a node, the client makes one call to each, and names the process by its index. If any of
   these calls fails, the node's entry is that error, so that a part of the results never looks like all of them.
 * The time limit is sent with the calls, so that no handler works for an answer that is no longer needed.
@@ -16,7 +16,7 @@ The rules of this file:
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 import trio
@@ -29,7 +29,7 @@ from rpcnet.errors import ConfigError, DeadlineExceeded, RpcNetError, StatusErro
 from rpcnet.events import NodeInfo
 
 from .nursery import check_concurrency
-from .targets import ProcessChoice, Target
+from .targets import ProcessChoice, SeveralProcesses, Target
 
 
 def node_caller(
@@ -93,6 +93,13 @@ async def _call_processes(target: Target, call: Callable[[Target], Awaitable[Any
 
 def _never_ran(error: RpcNetError) -> bool:
     return isinstance(error, StatusError) and error.never_ran
+
+
+def check_choice_was_not_needed(results: Mapping[NodeInfo, Any]) -> None:
+    """Raise ``ConfigError`` if a broadcast without ``processes`` has met a node with several processes."""
+    for result in results.values():
+        if isinstance(result, SeveralProcesses):
+            raise ConfigError(result.message)
 
 
 def _check_within(within: object) -> None:

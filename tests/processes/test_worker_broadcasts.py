@@ -28,10 +28,10 @@ async def test_a_broadcast_must_choose_if_a_node_has_several_processes(signs):
         assert await answer_of(node, Work.who, processes="all") == [(0, *pids(node))]
     async with serving(pool_of(3)) as (node, _):
         for method in (Work.who, "Work.who"):
-            refusal = await answer_of(node, method)
-            assert isinstance(refusal, rpcnet.FailedPrecondition)
-            assert refusal.never_ran
-            assert "front runs Work.who in 3 worker processes: pass processes='all'" in str(refusal)
+            with pytest.raises(
+                rpcnet.ConfigError, match=r"front runs Work\.who in 3 worker processes: pass processes="
+            ):
+                await answer_of(node, method)
         assert await answer_of(node, Work.who, processes="one") in enumerate(pids(node))
         assert await answer_of(node, Work.who, processes="all") == list(enumerate(pids(node)))
         assert await answer_of(node, Work.echo, bytes(100_000), processes="all") == [bytes(100_000)] * 3
@@ -109,6 +109,7 @@ async def test_a_released_node_with_several_processes_is_not_taken_for_one(relea
         arguments = ("-m", "rpcnet", "run", "_worker_apps:Work", "--workers", "2", "--seed", node.address)
         async with command(*arguments, directory=released, environment={"RPCNET_ENGINE": "aioquic"}):
             await node.stub(Work, wait_for_worker=60).who()
-            assert "pass processes='all'" in str(await answer_of(node, Work.who))
+            with pytest.raises(rpcnet.ConfigError, match="pass processes='all'"):
+                await answer_of(node, Work.who)
             assert "because it runs rpcnet 0.12.0" in str(await answer_of(node, Work.who, processes="all"))
             assert isinstance(await answer_of(node, Work.who, processes="one"), tuple)

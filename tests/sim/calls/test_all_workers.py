@@ -197,8 +197,8 @@ def test_a_simulated_pool_needs_the_same_choices_as_a_real_one(workers: Any) -> 
     async def scenario(cluster: SimulatedCluster) -> None:
         (member,) = await cluster.start(1, services=lambda _: [rpcnet.ProcessPool(Shard, workers=workers)])
         client = member.node.client
-        refusal = by_name(await client.call_all_workers(Shard.search))["n0"]
-        assert isinstance(refusal, rpcnet.FailedPrecondition)
+        with pytest.raises(rpcnet.ConfigError, match="pass processes='all'"):
+            await client.call_all_workers(Shard.search)
         assert by_name(await client.call_all_workers(Shard.search, processes="one")) == {"n0": 1}
         assert by_name(await client.call_all_workers(Shard.search, processes="all")) == {"n0": [1]}
         await cluster.start(1, services=lambda _: [rpcnet.ProcessPool(Buffer, workers=1)])
