@@ -111,7 +111,9 @@ class AllCommands(click.Group):
     def shell_complete(self, ctx: Any, incomplete: str) -> Any:
         """Complete the name of a command, without importing the commands."""
         summaries = {name: click.Command(name, help=summary) for name, summary in SUMMARIES.items()}
-        return click.Group(commands=summaries, params=self.params).shell_complete(ctx, incomplete)
+        group = click.Group(commands=summaries, params=self.params)
+        # click takes the commands from the group of the context.
+        return group.shell_complete(click.Context(group, help_option_names=ctx.help_option_names), incomplete)
 
     def main(self, args: Sequence[str] | None = None, *more: Any, **settings: Any) -> NoReturn:
         """Run a command and end the process."""
