@@ -24,7 +24,6 @@ nav:
       - errors.md
       - middleware.md
       - workers.md
-      - batching.md
       - streaming.md
       - state.md
       - jobs.md
@@ -65,7 +64,6 @@ nav:
           - reference/hosts.md
           - reference/project-files.md
       - Services and calls:
-          - reference/services.md
           - reference/types.md
           - reference/errors.md
           - reference/middleware.md

@@ -61,6 +61,17 @@ def around_calls(method: F) -> F:
     be replaced, but not suppressed. Several such methods nest in the order of their definition, with the methods of
     base classes outermost.
 
+    It runs inside all middleware, also around a periodic run. In Trio, shield any cleanup that awaits.
+
+    * If the method itself raises, for example because a commit fails, the call fails. For a batch, all calls of the
+      batch fail.
+    * rpcnet takes a snapshot of the handler's result before the method continues after its ``yield``, and sends the
+      result after the method has ended. The values of a stream are sent earlier.
+    * If the result cannot be serialized, the error is raised at the ``yield``. For a batch, all its calls then fail. If
+      the node has middleware, this check costs a second serialization.
+    * The method does not see an exception that a batch returns as the result of one call. Nor does it see a later
+      failure of middleware or the network.
+
     Raises:
         ConfigError: the method is async but does not yield, or has other parameters than ``self``.
     """

@@ -99,6 +99,24 @@ def batched(method: None = None, /, *, max_size: int = 32, max_wait: float = 0.0
     exception in that list fails only its call. Each caller sends one item and gets one result, and the contract
     describes a method for one item. One batch of a method runs at a time.
 
+    A default is written as a batch of one, as in ``top: Sequence[int] = (5,)``. The result may be a NumPy array, a
+    pandas series or a PyTorch tensor, whose rows the callers get, but not a data frame. A shape in its annotation is
+    that of a row. A wrong length fails all calls with ``Internal``. Each result is captured as the handler returns, so
+    the handler may reuse its arrays. mypy and Pyright can check the calls of a batched method with up to two
+    parameters, if you pass the arguments by position. A call on the service object itself runs a batch of one.
+
+    ``Unavailable``, ``ResourceExhausted``, ``DeadlineExceeded``, ``Aborted`` and ``CallCancelled`` keep their status,
+    but not their message, if the handler raises them. If a ``@loaded`` method fails whose only argument is the batch's
+    key, all calls get its error. An invalid argument only fails its call. A running batch is cancelled when none of its
+    calls is left, and its nested calls get the latest deadline of those calls.
+
+    The call that has waited longest determines the key of the next batch, so a busy key cannot starve the others.
+    ``max_wait`` ends early when the batch of any key is full. A call waits for others for at most half of the time to
+    its deadline. With ``@loaded(interleave=True)``, another batch may run while a batch waits for its model. A plain
+    ``def`` has a thread of its own, beside ``max_threads``. ``method_limits`` and ``max_running_handlers`` count single
+    calls, not batches, and so also limit how many may wait. A limit below ``max_size`` raises ``ConfigError``, because
+    no batch could fill up. ``statistics().batches`` shows the sizes of batches and the waiting times.
+
     Args:
         method: must not be given; the decorator is written with parentheses.
         max_size: the most calls in a batch.

@@ -23,6 +23,10 @@ The rules of this file:
   A plain function that takes or returns a stream cannot be called from asyncio, and raises ``RuntimeError``.
 * Code in a thread without an event loop cannot await. For such a caller, a plain function runs immediately, as if it
   were not decorated; see ``_caller_cannot_await``.
+
+In an asyncio service, ``trio.from_thread.run`` fails, because the method needs asyncio. Store ``self.loop =
+asyncio.get_running_loop()`` in ``__aenter__``, and write ``asyncio.run_coroutine_threadsafe(self.fetch(),
+self.loop).result()`` in the plain handler. Inside ``__init__``, a call of a plain method returns a coroutine.
 """
 
 from __future__ import annotations

@@ -17,6 +17,14 @@ The rules of this file:
   that value, as in FastAPI. Results and the fields of finished objects are only checked, and arrive as they were sent.
 * Metadata that describes how to parse JSON, such as ``Base64Bytes``, is ignored, because values arrive in their own
   types.
+
+rpcnet concludes that a validator only takes strings in three cases:
+
+* The validator is ``json.loads``.
+* It fails because the value lacks a method of ``str``.
+* It raises a ``TypeError`` such as "must be str" for a single value, such as a number.
+
+Any other error of the validator rejects the value. If the annotation is ``Any``, every error rejects the value.
 """
 
 from __future__ import annotations

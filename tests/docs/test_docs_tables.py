@@ -79,7 +79,7 @@ def test_every_name_for_asyncio_programs_is_listed() -> None:
 
 
 def test_every_attribute_of_the_current_call_is_listed() -> None:
-    listed = [code(name)[0] for name, _ in tables_of(REFERENCE / "services.md", "The current call")]
+    listed = [name for names, _ in tables_of(DOCS / "services.md", "The current call") for name in code(names)]
     assert sorted(listed) == [name for name in dir(rpcnet.ServerCall) if not name.startswith("_")]
 
 
