@@ -10,8 +10,8 @@ Terms:
 * A *job* is a call of a method that declares ``concurrency``. A variable ``job`` may hold any waiting call.
 * A *loose* call waits here for a slot. A call that is not loose is sent immediately, and waits at its node.
 * A *group* has the calls that wait for the same thing on the same workers. Each group has one ``Backlog``.
-* The *owner* of a call is the task or the callback that waits for its result. To *hand back* a call is to resume its
-  owner without having sent the call.
+* The *waiter* of a call is the task or the callback that waits for its result. To *hand back* a call is to resume its
+  waiter without having sent the call.
 * A call is *patient* if its deadline is more than ``PATIENT_AFTER`` seconds away, and *nested* if a handler makes it.
 * A node announces the *kind* of a method's slots. They come from its ``concurrency``, from ``method_limits``, or are
   *shared*: the threads and handlers that all methods of the node use.
@@ -30,7 +30,7 @@ Most of this file is about the calls that wait for a slot. Such a call is an ``A
    may still use its worker. Or it queues the call again, or hands it back.
 
 In stages 1 and 2, the call has an entry in ``_waits``. If it is cancelled or times out there, ``_leave`` takes it out.
-Despite its name, the call's flag ``is_in_flight`` is already true in these stages: the flag means that the owner is
+Despite its name, the call's flag ``is_in_flight`` is already true in these stages: the flag means that the waiter is
 still to be resumed. Cancelling the call or handing it back clears the flag.
 
 The rules of this file:
@@ -741,7 +741,7 @@ class WaitingCalls:
 
     def _time_out(self, job: Attempt[NodeInfo], timeout: float, setting: str) -> None:
         """End the wait of a call at its deadline, or with an error after ``timeout``, which ``setting`` has set."""
-        # Without an error from here, the owner of the call notices by itself that the deadline has passed.
+        # Without an error from here, the waiter of the call notices by itself that the deadline has passed.
         if self._now() >= job.deadline or not job.is_in_flight:
             self._hand_back(job)
         else:
@@ -749,10 +749,10 @@ class WaitingCalls:
             self._hand_back(job, self._no_slot(job, f" after {timeout:g} s ({setting})"))
 
     def _hand_back(self, job: Attempt[NodeInfo], error: ResourceExhausted | None = None) -> None:
-        """Take a call out of the queue, and resume its owner, with an error or to look for a worker itself."""
+        """Take a call out of the queue, and resume its waiter, with an error or to look for a worker itself."""
         job.error = error
         job.end(error)  # This only does the bookkeeping. For a call in the queue, it calls `_leave` (`leave_queue`).
-        job.hand_back()  # This resumes the owner.
+        job.hand_back()  # This resumes the waiter.
 
     def _leave(self, job: Attempt[NodeInfo]) -> None:
         """Take out a call that will not start. If it has been granted a worker, let another call use that worker."""

@@ -31,13 +31,13 @@ def watched_machines() -> Iterator[None]:
     latest: dict[str, SwimMachine] = {}
     make = SwimMachine.__init__
 
-    def owner_of(node_id: str) -> MemberRecord:
+    def own_record_of(node_id: str) -> MemberRecord:
         return latest[node_id].local
 
     def make_watched(machine: SwimMachine, *args: Any, **kwargs: Any) -> None:
         make(machine, *args, **kwargs)
         latest[machine.local.id] = machine
-        watch(machine, owner_of)
+        watch(machine, own_record_of)
 
     SwimMachine.__init__ = make_watched  # type: ignore[method-assign, assignment]
     try:

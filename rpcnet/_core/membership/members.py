@@ -1,11 +1,11 @@
 """Member records, and the order in which one record replaces another.
 
 Every node keeps one :class:`MemberRecord` for each member, and receives newer and older versions of it in any order.
-:func:`merge` combines two versions. The *owner* of a record is the node that it describes. The owner numbers its
+:func:`merge` combines two versions. The *subject* of a record is the node that it describes. The subject numbers its
 versions with four counters:
 
 * ``boot_id`` grows with every start of its process;
-* ``incarnation`` grows when the owner refutes a suspicion that it has failed;
+* ``incarnation`` grows when the subject refutes a suspicion that it has failed;
 * ``meta_version`` grows when its address, tags or services change;
 * ``epoch`` grows with every report of its condition.
 
@@ -18,7 +18,7 @@ The rules of this file:
   ``(boot_id, epoch)``.
 * So a suspicion with old tags never reverts newer ones, and new tags never clear a suspicion.
 * All three orders start with ``boot_id``, so a merged record always belongs to a single boot.
-* Only the owner raises its ``boot_id``, ``incarnation``, ``meta_version`` and ``epoch``. If two records have the same
+* Only the subject raises its ``boot_id``, ``incarnation``, ``meta_version`` and ``epoch``. If two records have the same
   ``meta_version`` or ``epoch`` but different content, the content decides, in the same way on every node.
 * Tags and services that are too large for a datagram are represented by their digest, and fetched separately
   (``metadata.py``). Whether they have been fetched does not affect the order.
@@ -89,7 +89,7 @@ class Vitals:
     """The condition that a node reports about itself."""
 
     epoch: int = 0
-    """Raised by the owner with every report; 32 bits."""
+    """Raised by the subject with every report; 32 bits."""
     stall: float = 0.0
     """Seconds for which its event loop occasionally stops, rounded to a class; see ``stalls.py``."""
     coordinates: Coordinates | None = None
@@ -125,11 +125,11 @@ class MemberRecord:
     boot_id: int
     """Grows with every process start; 64 bits."""
     incarnation: int = 0
-    """Raised by the owner to refute a suspicion; 32 bits."""
+    """Raised by the subject to refute a suspicion; 32 bits."""
     state: NodeState = NodeState.ALIVE
     """The state according to the sender."""
     meta_version: int = 0
-    """Raised by the owner with every change of address, tags or services; 32 bits."""
+    """Raised by the subject with every change of address, tags or services; 32 bits."""
     tags: Mapping[str, str] = attrs.field(factory=dict, converter=_frozen, hash=False)
     """The tags that the node set."""
     services: tuple[str, ...] = ()

@@ -2,19 +2,19 @@
 
 A member record must fit into a datagram. If a node's tags and services are too large for that, its record carries only
 their digest, and every other node fetches the content over a stream. :class:`MetadataStore` keeps the fetched content,
-and decides what to request, when, and from whom. An *owner* of a body is a node whose record has its digest.
+and decides what to request, when, and from whom. A *holder* of a body is a node whose record has its digest.
 
 The rules of this file:
 
 * The *body* is what ``encode_metadata`` returns for tags and services. A body above ``MAX_INLINE_BYTES`` is represented
   by its digest: 4 bytes of size and 8 of hash. The record's tags and services stay empty until the body is here.
 * A body is used only if it matches the size and hash of the digest, and is the canonical encoding of its content.
-* Bodies are identified by content, not by owner: a thousand workers with the same services share one body.
-* The first attempt goes to an owner, and the next two go to any member. That cycle repeats, with exponential backoff.
+* Bodies are identified by content, not by holder: a thousand workers with the same services share one body.
+* The first attempt goes to a holder, and the next two go to any member. That cycle repeats, with exponential backoff.
   After six attempts, the body is not requested again until :meth:`MetadataStore.want` is called.
 * A node that lacks many bodies, because it is new, first asks one member for all of them.
-* The first attempt waits for a random time, longer in larger clusters. So the members do not all ask the owner at once,
-  and most find the body elsewhere.
+* The first attempt waits for a random time, longer in larger clusters. So the members do not all ask the holder at
+  once, and most find the body elsewhere.
 * Storage is bounded: per body, in total, and to bodies that a record needs.
 """
 
@@ -63,7 +63,7 @@ _LONGEST_SPREAD = 2.0
 def digest_of(data: bytes) -> bytes:
     """Return the digest of encoded tags and services, or an empty one if they are small enough to be sent inline.
 
-    Eight bytes of hash suffice against accidents. An owner could forge two bodies with one digest, but would only harm
+    Eight bytes of hash suffice against accidents. A holder could forge two bodies with one digest, but would only harm
     its own tags.
     """
     if len(data) <= MAX_INLINE_BYTES:
@@ -161,7 +161,7 @@ class MetadataStore:
         self._max_bytes = max_bytes
         self._own: tuple[bytes, Body] | None = None
         """This node's own digest and body; None if its tags and services fit into its record."""
-        self._owners: dict[bytes, dict[str, None]] = {}
+        self._holders: dict[bytes, dict[str, None]] = {}
         """By digest, the ids of the nodes whose records have that digest."""
         self._bodies: dict[bytes, Body] = {}
         self._held_bytes = 0
@@ -211,12 +211,12 @@ class MetadataStore:
         """
         if old == new:
             return
-        if old and node_id in self._owners.get(old, ()):
-            del self._owners[old][node_id]
+        if old and node_id in self._holders.get(old, ()):
+            del self._holders[old][node_id]
             self._release(old)
         # A digest is ignored if its body is above the limit, or so small that it should have been sent inline.
         if new and MAX_INLINE_BYTES < size_of(new) <= self._max_body_bytes:
-            self._owners.setdefault(new, {})[node_id] = None
+            self._holders.setdefault(new, {})[node_id] = None
             self.want(new, now)
 
     def want(self, digest: bytes, now: float) -> None:
@@ -224,11 +224,11 @@ class MetadataStore:
 
         If earlier attempts were given up, they start over.
         """
-        if digest not in self._owners or self.is_wanted(digest):
+        if digest not in self._holders or self.is_wanted(digest):
             return
         known = self.body(digest)
         if known is not None:
-            # The body may be here only as this node's own. Store it for the other owners too, because this node's tags
+            # The body may be here only as this node's own. Store it for the other holders too, because this node's tags
             # may change.
             self._keep(digest, known)
         else:
@@ -237,9 +237,9 @@ class MetadataStore:
 
     def _release(self, digest: bytes) -> None:
         """Forget a body if no record needs it any more."""
-        if self._owners[digest]:
+        if self._holders[digest]:
             return
-        del self._owners[digest]
+        del self._holders[digest]
         self._is_timer_known = False
         self._wants.pop(digest, None)
         if self._bodies.pop(digest, None) is not None:
@@ -290,7 +290,7 @@ class MetadataStore:
         ]
         is_many = len(ready) > _MANY
         if not is_many:
-            # A first attempt waits for a random time, so that the members do not all ask the owner at once. With many
+            # A first attempt waits for a random time, so that the members do not all ask the holder at once. With many
             # bodies, the first attempt goes to any member instead, and need not wait.
             ready = [(digest, want) for digest, want in ready if not self._spread(want, now, len(peers))]
         chosen = self._choose(ready, now, peers, is_many=is_many)
@@ -306,7 +306,7 @@ class MetadataStore:
         return self._take(fetch, bodies, now)
 
     def _take(self, fetch: Fetch, bodies: Mapping[bytes, Body], now: float) -> list[str]:
-        """End a request: keep the received bodies, postpone the others, and return the owners of the received ones."""
+        """End a request: keep the received bodies, postpone the others, and return the holders of the received ones."""
         in_progress = self._asked.get(fetch.node_id)
         # The answer may be late: the request has timed out, and the node may have been sent another one since. The
         # bodies of a late answer are still used, but the missing ones were already postponed at the timeout.
@@ -314,16 +314,16 @@ class MetadataStore:
         if in_time:
             del self._asked[fetch.node_id]
         self._is_timer_known = False
-        owners: list[str] = []
+        holders: list[str] = []
         for digest in fetch.digests:
             want = self._wants.get(digest)
             body = bodies.get(digest)
             if want is not None and body is not None:
                 self._keep(digest, body)
-                owners += self._owners[digest]
+                holders += self._holders[digest]
             elif want is not None and in_time:
                 self._postpone(want, now)
-        return owners
+        return holders
 
     def failed(self, fetch: Fetch, now: float) -> None:
         """Record that a node did not answer.
@@ -351,13 +351,13 @@ class MetadataStore:
         if not ready:
             return {}
         responsive = [node_id for node_id in peers if node_id not in self._silent] or peers
-        # All bodies that need not come from an owner are requested from the same member, so that they share a request.
+        # All bodies that need not come from a holder are requested from the same member, so that they share a request.
         any_member = self._rng.choice(responsive) if responsive else None
         alive = frozenset(peers)
         chosen: dict[str, list[bytes]] = {}
         free_bytes = self._max_bytes - self._held_bytes - sum(size_of(digest) for digest in self._asked_digests())
         for digest, want in ready:
-            node_id = self._choose_owner(digest, want, alive, is_many=is_many) or any_member
+            node_id = self._choose_holder(digest, want, alive, is_many=is_many) or any_member
             if size_of(digest) > free_bytes:
                 # The store is full.
                 want.at = now + _LONGEST_PAUSE
@@ -369,16 +369,16 @@ class MetadataStore:
                 free_bytes -= size_of(digest)
         return chosen
 
-    def _choose_owner(self, digest: bytes, want: _Wanted, alive: Container[str], *, is_many: bool) -> str | None:
-        """Return a live owner of a body if this attempt should go to an owner; None means any member.
+    def _choose_holder(self, digest: bytes, want: _Wanted, alive: Container[str], *, is_many: bool) -> str | None:
+        """Return a live holder of a body if this attempt should go to a holder; None means any member.
 
-        Every third attempt goes to an owner, beginning with the first, or with the second if many bodies are missing.
+        Every third attempt goes to a holder, beginning with the first, or with the second if many bodies are missing.
         """
-        owner_attempt = 1 if is_many else 0
-        if want.attempts % 3 != owner_attempt:
+        holder_attempt = 1 if is_many else 0
+        if want.attempts % 3 != holder_attempt:
             return None
-        owners = [node_id for node_id in self._owners[digest] if node_id in alive]
-        return self._rng.choice(owners) if owners else None
+        holders = [node_id for node_id in self._holders[digest] if node_id in alive]
+        return self._rng.choice(holders) if holders else None
 
     def _has_room(self, chosen: Mapping[str, Sequence[bytes]], node_id: str, digest: bytes) -> bool:
         """Return whether a body can be added to the request for a node, or a new request to that node can begin."""

@@ -49,6 +49,6 @@ a, b and c keep renewing their proofs. d halts at 5 s, as above. Suppose that e 
 proof still ends at 18 s, and it wakes up halted.
 
 With ``LeaseQuorum``, all five witnesses must answer, so neither side can renew its proof. Each requests the outside
-lease for its *owner*, a or d, and one gets it (``lease_prover.py``). When f joins, d's answer names a, b and c, so f
+lease for its *claimant*, a or d, and one gets it (``lease_prover.py``). When f joins, d's answer names a, b and c, so f
 needs the lease too.
 """

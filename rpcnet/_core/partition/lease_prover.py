@@ -3,8 +3,8 @@
 With ``LeaseQuorum``, a node may write while it has a *proof*: all *witnesses* have answered recently. The witnesses are
 the members, and the *lost* nodes, which have failed but may still run beyond a cut. In a partition, no side gets all
 answers. Each node then calls the application's ``acquire``, which requests a lease from a third system, such as a
-database. All nodes of a side must get the same result, so they all request the lease for the side's *owner*: the lowest
-id that they list as alive. A successful request is a *grant*.
+database. All nodes of a side must get the same result, so they all request the lease for the side's *claimant*: the
+lowest id that they list as alive. A successful request is a *grant*.
 
 For example, ``a b`` are cut off from ``c d``. The proofs of all four nodes grow old. a and b request the lease for a,
 and c and d request it for c. The database grants it to a, so a and b go on writing, and c and d stop.
@@ -12,12 +12,13 @@ and c and d request it for c. The database grants it to a, so a and b go on writ
 The rules of this file:
 
 * A node wants the lease before its proof expires, even if no member has failed. It first waits for an answer of the
-  owner: a lease for a node that has just vanished would lock out the survivors. The owner itself never waits, because
-  its own answer always counts as recent.
+  claimant: a lease for a node that has just vanished would lock out the survivors. The claimant itself never waits,
+  because its own answer always counts as recent.
 * A grant counts from the start of its request, and lasts for ``renew_interval`` plus ``timeout``.
-* A node whose event loop is late may not notice that the owner is beyond a cut, and would renew the other side's lease
-  as its own. So a grant only counts while the owner has answered recently, within the duration of a proof.
-* Every answer also says when its sender last heard the owner. So a node whose link to the owner is broken asks others.
+* A node whose event loop is late may not notice that the claimant is beyond a cut, and would renew the other side's
+  lease as its own. So a grant only counts while the claimant has answered recently, within the duration of a proof.
+* Every answer also says when its sender last heard the claimant. So a node whose link to the claimant is broken asks
+  others.
 * Every process starts alone, and so *presumes* a quorum: it may write for a while without a proof. The presumption ends
   with the first answer of a node that does not presume, because the process may have joined a side without the lease.
 * A lost witness is forgotten after ``dead_reap_after``, but only by a node that may continue. Otherwise a side would
@@ -27,10 +28,10 @@ The rules of this file:
 
 A lease passes through these steps:
 
-1. ``_follow_owners`` sets ``wants_lease``, once the proof is getting old and the owner has answered since.
+1. ``_follow_claimants`` sets ``wants_lease``, once the proof is getting old and the claimant has answered since.
 2. ``begin_request`` stores a :class:`_Claim` in ``_requested``, while the application's ``acquire`` runs.
 3. If the request succeeds, ``end_request`` moves the claim to ``_granted``. A failure also ends any earlier grant.
-4. In each ``step``, ``_extend_lease`` advances ``leased_until`` as far as the grant and the owner's answers allow.
+4. In each ``step``, ``_extend_lease`` advances ``leased_until`` as far as the grant and the claimant's answers allow.
 
 The base class has these members, which this file uses:
 
@@ -68,8 +69,10 @@ from .witnesses import NEVER, LeaseWitnesses
 _STALE = 0.6
 """12 s: the age of a proof at which the node wants the lease. A pause that the failure detector tolerates (5 s) ends
 before that, and a request that takes its whole ``timeout`` still ends before the proof expires."""
-_OWNER_OVERDUE = 0.3  # 6 s without an answer of the owner, which is asked every 4 s; then other nodes are asked too
-_OFTEN = 0.025  # 0.5 s between questions while the owner's answer is missing, and at least between knocks
+_CLAIMANT_OVERDUE = (
+    0.3  # 6 s without an answer of the claimant, which is asked every 4 s; then other nodes are asked too
+)
+_OFTEN = 0.025  # 0.5 s between questions while the claimant's answer is missing, and at least between knocks
 _SELDOM = 0.2  # 4 s between questions about lost witnesses
 _LONGEST_KNOCK_PAUSE = 3.0  # 60 s: three times the duration of a proof
 
@@ -79,8 +82,8 @@ class _Claim(msgspec.Struct, eq=False):
 
     expires_at: float
     """The Trio time at which the grant ends, if the request succeeds."""
-    owners: list[str]
-    """Each node that was the owner during the request; the application may have named any of them."""
+    claimants: list[str]
+    """Each node that was the claimant during the request; the application may have named any of them."""
 
 
 class LeaseProver(Prover):
@@ -106,8 +109,8 @@ class LeaseProver(Prover):
         """The request for which the application's ``acquire`` is running."""
         self._granted: _Claim | None = None
         """The latest request, if it has succeeded and not expired."""
-        self._owners: dict[str, float] = {}
-        """When each owner last answered, by id. It has the current owner, and the owners in the two claims above."""
+        self._claimants: dict[str, float] = {}
+        """When each claimant last answered, by id. It has the current one, and those in the two claims above."""
         self._asked_around_at = NEVER
         """When :meth:`_ask_around` last asked a member."""
         self._knocked_at: dict[str, float] = {}
@@ -117,7 +120,7 @@ class LeaseProver(Prover):
         self.leased_until = NEVER
         """The Trio time until which the lease counts."""
         self.wants_lease = False
-        """Whether to request the lease: the proof is getting old, and the owner is known to be reachable."""
+        """Whether to request the lease: the proof is getting old, and the claimant is known to be reachable."""
 
     @property
     def valid_until(self) -> float:
@@ -126,15 +129,15 @@ class LeaseProver(Prover):
     # --- witnesses
 
     def handle(self, event: ClusterEvent, now: float) -> None:
-        """Also note deaths, and a change of the owner while a request for the lease is running."""
+        """Also note deaths, and a change of the claimant while a request for the lease is running."""
         if isinstance(event, DeathConfirmed):
             self._witnesses.note_death(event.node_id)
-        if self._requested is not None and self._owner() not in self._requested.owners:
-            self._requested.owners.append(self._owner())
+        if self._requested is not None and self._claimant() not in self._requested.claimants:
+            self._requested.claimants.append(self._claimant())
         super().handle(event, now)
 
     def answer(self, question: AskProof, now: float) -> ProofAnswer:
-        """Return the answer to a question, with news of the owner, and with some witnesses if the asker has others."""
+        """Return the answer to a question, with news of the claimant, and some witnesses if the asker has others."""
         answer = super().answer(question, now)
         if not answer.has_same_strategy:
             return answer  # During a rollout, the asker may have another quorum strategy, which has no lease.
@@ -142,17 +145,19 @@ class LeaseProver(Prover):
             # The asker has another set of witnesses. If it is a new process, it has not seen the earlier failures. So
             # name some witnesses that it may not know, because one lost witness makes it depend on the lease too.
             answer = msgspec.structs.replace(answer, named=self._witnesses.name_some(now))
-        owner = self._owner()
-        return msgspec.structs.replace(answer, owner=owner, owner_age=max(0.0, now - self._heard_at(owner)))
+        claimant = self._claimant()
+        return msgspec.structs.replace(answer, claimant=claimant, claimant_age=max(0.0, now - self._heard_at(claimant)))
 
     def _accept(self, answer: ProofAnswer, now: float) -> None:
-        """Also learn the witnesses that an answer names, and when its sender last heard the owner."""
+        """Also learn the witnesses that an answer names, and when its sender last heard the claimant."""
         super()._accept(answer, now)
         self._witnesses.learn(answer.named, now)
-        if answer.owner in self._owners:
-            # The sender heard the owner `owner_age` seconds before it answered. The time of the answer is not known,
-            # so the age is counted back from the time of the question, which errs on the early side.
-            self._owners[answer.owner] = max(self._owners[answer.owner], answer.asked_at - answer.owner_age)
+        if answer.claimant in self._claimants:
+            # The sender heard the claimant `claimant_age` seconds before it answered. The time of the answer is not
+            # known, so the age is counted back from the time of the question, which errs on the early side.
+            self._claimants[answer.claimant] = max(
+                self._claimants[answer.claimant], answer.asked_at - answer.claimant_age
+            )
         if self._needs_proof and not answer.is_presuming:
             # The sender needs a real proof, so this node has joined a cluster, and may no longer presume a quorum.
             self._presumed_at = NEVER
@@ -165,7 +170,7 @@ class LeaseProver(Prover):
             self._witnesses.forget(before=now - self._forget_after)
         super().step(now)
         self._extend_lease(now)
-        self._follow_owners(now)
+        self._follow_claimants(now)
         self._knock(now)
         if self._witnesses.lost and not self._sources(now):
             # A *source*, the node that this node asks for its proof, would also tell it which lost witnesses are dead.
@@ -211,43 +216,43 @@ class LeaseProver(Prover):
 
     # --- the lease
 
-    def _owner(self) -> str:
+    def _claimant(self) -> str:
         """Return the id for which this side requests the lease: the lowest id that is listed as alive."""
         # The roster yields its records in the order of their ids.
         roster = self._roster()
         return next((record.id for record in roster.records() if record.state is NodeState.ALIVE), roster.local.id)
 
-    def _heard_at(self, owner: str) -> float:
-        """Return the time of an owner's latest answer, even if it has left since."""
-        return max(self._witnesses.answered_at(owner), self._owners.get(owner, NEVER))
+    def _heard_at(self, claimant: str) -> float:
+        """Return the time of a claimant's latest answer, even if it has left since."""
+        return max(self._witnesses.answered_at(claimant), self._claimants.get(claimant, NEVER))
 
-    def _follow_owners(self, now: float) -> None:
-        """Decide whether the lease is wanted, and keep asking the owners on whose answers a grant depends."""
-        owner = self._owner()
-        # A running request or a grant may name earlier owners, whose answers it still depends on.
-        claimed = [node_id for claim in (self._requested, self._granted) if claim for node_id in claim.owners]
-        self._owners = {node_id: self._heard_at(node_id) for node_id in [owner, *claimed]}
+    def _follow_claimants(self, now: float) -> None:
+        """Decide whether the lease is wanted, and keep asking the claimants on whose answers a grant depends."""
+        claimant = self._claimant()
+        # A running request or a grant may name earlier claimants, whose answers it still depends on.
+        claimed = [node_id for claim in (self._requested, self._granted) if claim for node_id in claim.claimants]
+        self._claimants = {node_id: self._heard_at(node_id) for node_id in [claimant, *claimed]}
 
-        # The lease is wanted when the proof is getting old, but only if the owner has answered since it became old.
-        # Otherwise the owner may be beyond the cut, and the lease would be requested for the other side.
+        # The lease is wanted when the proof is getting old, but only if the claimant has answered since it became old.
+        # Otherwise the claimant may be beyond the cut, and the lease would be requested for the other side.
         stale_at = max(self._proven_at, self._presumed_at) + _STALE * self._duration
         is_stale = now >= stale_at
-        self.wants_lease = is_stale and self._heard_at(owner) > stale_at
+        self.wants_lease = is_stale and self._heard_at(claimant) > stale_at
         if not (self._needs_proof and (is_stale or claimed)):
             return
 
-        # The lease is, or will soon be, in use. Keep the answers of all these owners fresh.
+        # The lease is, or will soon be, in use. Keep the answers of all these claimants fresh.
         self.next_step_at = min(self.next_step_at, now + _OFTEN * self._duration)
-        self._renew_answers(list(self._owners), now)
-        awaits_owner = is_stale and not self.wants_lease
-        if awaits_owner or now >= self._heard_at(owner) + _OWNER_OVERDUE * self._duration:
-            # The link to the owner may be broken, so other members are asked for its latest answer too.
-            self._ask([owner], now)
+        self._renew_answers(list(self._claimants), now)
+        awaits_claimant = is_stale and not self.wants_lease
+        if awaits_claimant or now >= self._heard_at(claimant) + _CLAIMANT_OVERDUE * self._duration:
+            # The link to the claimant may be broken, so other members are asked for its latest answer too.
+            self._ask([claimant], now)
             self._ask_around(_OFTEN, now)
 
     def begin_request(self, now: float) -> None:
         """Note that the application is about to be asked for the lease."""
-        self._requested = _Claim(now + self._lease_duration, [self._owner()])
+        self._requested = _Claim(now + self._lease_duration, [self._claimant()])
 
     def end_request(self, now: float, *, has_lease: bool) -> None:
         """Process the result of the application's ``acquire``."""
@@ -261,13 +266,13 @@ class LeaseProver(Prover):
         self._hasten(now)  # Take the next step as soon as possible.
 
     def _extend_lease(self, now: float) -> None:
-        """Move ``leased_until`` forward, as far as both the grant and the answers of its owners allow."""
+        """Move ``leased_until`` forward, as far as both the grant and the answers of its claimants allow."""
         if self._granted is None or now >= self._granted.expires_at:
             self._granted = None
             return
-        # The grant counts for the duration of a proof after the owner's latest answer. With several owners, the owner
-        # that has been silent for the longest time decides.
-        answered_at = min(map(self._heard_at, self._granted.owners))
+        # The grant counts for the duration of a proof after the claimant's latest answer. With several claimants, the
+        # claimant that has been silent for the longest time decides.
+        answered_at = min(map(self._heard_at, self._granted.claimants))
         # A presumption counts in place of an answer.
         answered_at = max(answered_at, self._presumed_at)
         self.leased_until = max(self.leased_until, min(self._granted.expires_at, answered_at + self._duration))

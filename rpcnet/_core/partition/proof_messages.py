@@ -5,7 +5,7 @@ quorum has answered it. The nodes whose answers count are its *witnesses*. A nod
 while it alone is a quorum or a witness is too old to answer, and for a limited time afterwards.
 
 Two more terms belong to ``LeaseQuorum``. A witness is *lost* if it has been declared failed, but may still be running.
-The *owner* is the node in whose name one side of a partition requests the external lease.
+The *claimant* is the node in whose name one side of a partition requests the external lease.
 
 Nodes share no clock. So an answer repeats the time of its question, and gives all other times as ages. A *boot id*
 changes whenever a node starts, and so tells its processes apart.
@@ -14,7 +14,7 @@ Each message is one byte string in a membership datagram's section for user data
 
     ASK_PROOF  10 | sender 16, its boot id 8, its time 8, digest of its strategy 8, digest of its witnesses 8
     PROOF      11 | sender 16, its boot id 8, the asker's boot id 8, the asker's time 8, age of the proof 8,
-                    has the same strategy 1, is a witness 1, is presuming 1, owner 16, age of its answer 8,
+                    has the same strategy 1, is a witness 1, is presuming 1, claimant 16, age of its answer 8,
                     up to MAX_NAMED named witnesses
                     each named witness: id 16, boot id 8, seconds since it was lost 4, is dead 1
 """
@@ -80,10 +80,10 @@ class ProofAnswer(msgspec.Struct, frozen=True):
     """Whether the sender counts towards the quorum. The asker may not have heard that its tags have changed."""
     is_presuming: bool = True
     """Whether the sender needs no proof, or is still waiting for its first one."""
-    owner: str = "0" * 32
+    claimant: str = "0" * 32
     """The id for which the sender would claim the lease."""
-    owner_age: float = math.inf
-    """The age of the owner's latest answer in seconds; infinite if there is none."""
+    claimant_age: float = math.inf
+    """The age of the claimant's latest answer in seconds; infinite if there is none."""
     named: tuple[NamedWitness, ...] = ()
     """Witnesses that the asker may not know."""
 
@@ -102,8 +102,8 @@ def encode_proof_message(message: AskProof | ProofAnswer) -> bytes:
         message.has_same_strategy,
         message.is_witness,
         message.is_presuming,
-        bytes.fromhex(message.owner),
-        message.owner_age,
+        bytes.fromhex(message.claimant),
+        message.claimant_age,
     )
     named = [
         _NAMED.pack(bytes.fromhex(witness.id), witness.boot_id, witness.lost_for, witness.is_dead)
@@ -123,10 +123,12 @@ def decode_proof_message(text: bytes) -> AskProof | ProofAnswer:
             raise MessageError(f"a question for a proof with {len(text)} bytes")
         _, sender, boot_id, asked_at, strategy, digest = _QUESTION.unpack(text)
         return AskProof(sender.hex(), boot_id, asked_at, strategy, digest)
-    _, sender, boot_id, asker_boot_id, asked_at, proof_age, *flags, owner, owner_age = Reader(text).unpack(_ANSWER_HEAD)
+    _, sender, boot_id, asker_boot_id, asked_at, proof_age, *flags, claimant, claimant_age = Reader(text).unpack(
+        _ANSWER_HEAD
+    )
     has_same_strategy, is_witness, is_presuming = flags
-    if not (proof_age >= 0 and owner_age >= 0):  # Written in this way, the test also rejects NaN.
-        raise MessageError(f"an answer with ages of {proof_age} s and {owner_age} s")
+    if not (proof_age >= 0 and claimant_age >= 0):  # Written in this way, the test also rejects NaN.
+        raise MessageError(f"an answer with ages of {proof_age} s and {claimant_age} s")
     return ProofAnswer(
         sender=sender.hex(),
         boot_id=boot_id,
@@ -136,8 +138,8 @@ def decode_proof_message(text: bytes) -> AskProof | ProofAnswer:
         has_same_strategy=has_same_strategy,
         is_witness=is_witness,
         is_presuming=is_presuming,
-        owner=owner.hex(),
-        owner_age=owner_age,
+        claimant=claimant.hex(),
+        claimant_age=claimant_age,
         named=_decode_named(text[_ANSWER_HEAD.size :]),
     )
 

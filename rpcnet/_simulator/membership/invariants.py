@@ -73,29 +73,29 @@ def check_size(payload: bytes) -> None:
 # --- inside the machines
 
 
-def watch(swim: SwimMachine, owner_of: Callable[[str], MemberRecord]) -> None:
+def watch(swim: SwimMachine, own_record_of: Callable[[str], MemberRecord]) -> None:
     """Check the input and output of a node's membership state machine from now on, by wrapping some of its methods.
 
     Args:
         swim: the state machine.
-        owner_of: returns a node's own record, by its id.
+        own_record_of: returns a node's own record, by its id.
     """
-    _watch_roster(swim.roster, owner_of)
+    _watch_roster(swim.roster, own_record_of)
     _watch_queue(swim._queue)
     _watch_refreshes(swim._refreshes)
 
 
-def _watch_roster(roster: Roster, owner_of: Callable[[str], MemberRecord]) -> None:
+def _watch_roster(roster: Roster, own_record_of: Callable[[str], MemberRecord]) -> None:
     """Check that no received record is ahead of its subject's own record."""
     apply = roster.apply
 
     def checked(
         record: MemberRecord, origin: Origin, accusations: Iterable[Accusation] = ()
     ) -> list[ClusterEvent] | None:
-        owner = owner_of(record.id)
-        if (record.boot_id, record.incarnation) > (owner.boot_id, owner.incarnation):
+        own_record = own_record_of(record.id)
+        if (record.boot_id, record.incarnation) > (own_record.boot_id, own_record.incarnation):
             raise InvariantBroken(f"{record.name} was raised by another node at {origin.at}: {record}")
-        if (record.boot_id, record.meta_version) > (owner.boot_id, owner.meta_version):
+        if (record.boot_id, record.meta_version) > (own_record.boot_id, own_record.meta_version):
             raise InvariantBroken(f"the tags of {record.name} were raised by another node at {origin.at}: {record}")
         return apply(record, origin, accusations)
 

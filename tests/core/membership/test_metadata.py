@@ -26,7 +26,7 @@ from rpcnet._core.membership.metadata import (
 
 LIMIT = 64 << 10
 PEERS = [f"{number:032x}" for number in range(1, 6)]
-OWNER = PEERS[0]
+HOLDER = PEERS[0]
 
 
 def body(number: int = 0, size: int = 1000) -> tuple[bytes, Body]:
@@ -73,7 +73,7 @@ def test_a_body_must_contain_tags_and_services(data: bytes) -> None:
 
 def test_records_with_the_same_tags_share_an_immutable_copy() -> None:
     _, told = body()
-    record = MemberRecord(id=OWNER, name="a", address="a:1", boot_id=1, tags=told.tags, services=told.services)
+    record = MemberRecord(id=HOLDER, name="a", address="a:1", boot_id=1, tags=told.tags, services=told.services)
     assert record.tags is told.tags
     with pytest.raises(TypeError):
         told.tags["number"] = "1"  # type: ignore[index]
@@ -82,21 +82,21 @@ def test_records_with_the_same_tags_share_an_immutable_copy() -> None:
 # --- one body
 
 
-def test_the_owners_answer_is_kept_while_a_record_needs_it() -> None:
+def test_the_holders_answer_is_kept_while_a_record_needs_it() -> None:
     asker, (digest, told) = store(), body()
     assert asker.next_timer() is None
-    asker.update(OWNER, b"", digest, 0.0)
+    asker.update(HOLDER, b"", digest, 0.0)
     assert asker.is_wanted(digest)
     [fetch], at = ask(asker)
-    assert fetch == Fetch(OWNER, (digest,))
+    assert fetch == Fetch(HOLDER, (digest,))
     assert at <= 0.002 * len(PEERS)
     assert asker.body(digest) is None
-    assert asker.answered(fetch, {digest: told}, at) == [OWNER]
+    assert asker.answered(fetch, {digest: told}, at) == [HOLDER]
     assert asker.body(digest) is told
     assert asker.held_bytes == size_of(digest)
     assert not asker.is_wanted(digest)
     assert asker.next_timer() is None
-    asker.update(OWNER, digest, b"", at)
+    asker.update(HOLDER, digest, b"", at)
     assert asker.body(digest) is None
     assert asker.held_bytes == 0
 
@@ -110,47 +110,47 @@ def test_nodes_with_the_same_tags_share_one_body() -> None:
     for peer in PEERS[1:]:
         asker.update(peer, digest, b"", at)
         assert asker.body(digest) is told
-    asker.update(OWNER, digest, b"", at)
+    asker.update(HOLDER, digest, b"", at)
     assert asker.body(digest) is None
 
 
 def test_a_known_body_is_not_requested_again() -> None:
     asker, (digest, told) = store(), body()
-    asker.update(OWNER, b"", digest, 0.0)
+    asker.update(HOLDER, b"", digest, 0.0)
     [fetch], at = ask(asker)
     asker.answered(fetch, {digest: told}, at)
     asker.update(PEERS[1], b"", digest, at)
     assert asker.next_timer() is None
-    asker.update(OWNER, digest, b"", at)
+    asker.update(HOLDER, digest, b"", at)
     assert asker.body(digest) is told
 
 
 def test_a_newer_record_cancels_the_request_for_the_older_body() -> None:
     asker, (old, told), (new, newer) = store(), body(1), body(2)
-    asker.update(OWNER, b"", old, 0.0)
+    asker.update(HOLDER, b"", old, 0.0)
     [fetch], at = ask(asker)
-    asker.update(OWNER, old, new, at)
+    asker.update(HOLDER, old, new, at)
     assert asker.answered(fetch, {old: told}, at) == []
     assert asker.body(old) is None
     [fetch], at = ask(asker)
     assert fetch.digests == (new,)
-    assert asker.answered(fetch, {new: newer}, at) == [OWNER]
+    assert asker.answered(fetch, {new: newer}, at) == [HOLDER]
 
 
 def test_oversized_and_inline_bodies_are_never_requested() -> None:
     asker = store()
     for size in (LIMIT + 1, 2**32 - 1, MAX_INLINE_BYTES, 0):
-        asker.update(OWNER, b"", size.to_bytes(4, "big") + bytes(8), 0.0)
+        asker.update(HOLDER, b"", size.to_bytes(4, "big") + bytes(8), 0.0)
         assert asker.next_timer() is None
-        asker.update(OWNER, size.to_bytes(4, "big") + bytes(8), b"", 0.0)
+        asker.update(HOLDER, size.to_bytes(4, "big") + bytes(8), b"", 0.0)
 
 
 # --- whom to ask, and when
 
 
-def test_the_owner_is_asked_first_and_then_other_members_with_growing_pauses() -> None:
+def test_the_holder_is_asked_first_and_then_other_members_with_growing_pauses() -> None:
     asker, (digest, _) = store(), body()
-    asker.update(OWNER, b"", digest, 0.0)
+    asker.update(HOLDER, b"", digest, 0.0)
     asked, times = list[str](), list[float]()
     for _ in range(20):
         fetches, at = ask(asker)
@@ -160,8 +160,8 @@ def test_the_owner_is_asked_first_and_then_other_members_with_growing_pauses() -
         times.append(at)
         asker.failed(fetches[0], at)
     assert len(asked) == 6
-    assert asked[0] == asked[3] == OWNER
-    assert set(asked) > {OWNER}
+    assert asked[0] == asked[3] == HOLDER
+    assert set(asked) > {HOLDER}
     pauses = [later - earlier for earlier, later in pairwise(times)]
     assert all(0.5 * 2**i <= pause <= 1.5 * 2**i for i, pause in enumerate(pauses))
     assert not asker.is_wanted(digest)
@@ -169,16 +169,16 @@ def test_the_owner_is_asked_first_and_then_other_members_with_growing_pauses() -
 
 def test_an_abandoned_body_is_requested_again_on_demand() -> None:
     asker, (digest, told) = store(), body()
-    asker.update(OWNER, b"", digest, 0.0)
+    asker.update(HOLDER, b"", digest, 0.0)
     while fetches := ask(asker)[0]:
         asker.failed(fetches[0], 100.0)
     asker.want(digest, 500.0)
     [fetch], at = ask(asker)
-    assert fetch.node_id == OWNER
+    assert fetch.node_id == HOLDER
     assert 500.0 <= at < 501.0
     asker.want(digest, at)
     assert asker.due(at, PEERS) == []
-    assert asker.answered(fetch, {digest: told}, at) == [OWNER]
+    assert asker.answered(fetch, {digest: told}, at) == [HOLDER]
     asker.want(digest, at)
     asker.want(body(9)[0], at)
     assert asker.next_timer() is None
@@ -186,47 +186,47 @@ def test_an_abandoned_body_is_requested_again_on_demand() -> None:
 
 def test_another_record_with_the_same_digest_restarts_the_requests() -> None:
     asker, (digest, _) = store(), body()
-    asker.update(OWNER, b"", digest, 0.0)
+    asker.update(HOLDER, b"", digest, 0.0)
     while fetches := ask(asker)[0]:
         asker.failed(fetches[0], 100.0)
     asker.update(PEERS[2], b"", digest, 100.0)
     assert ask(asker)[0] != []
 
 
-def test_a_departed_owner_is_not_asked() -> None:
+def test_a_departed_holder_is_not_asked() -> None:
     asker, (digest, _) = store(), body()
-    asker.update(OWNER, b"", digest, 0.0)
+    asker.update(HOLDER, b"", digest, 0.0)
     [fetch], _ = ask(asker, PEERS[1:])
     assert fetch.node_id in PEERS[1:]
 
 
 def test_a_node_without_peers_retries_later() -> None:
     asker, (digest, _) = store(), body()
-    asker.update(OWNER, b"", digest, 0.0)
+    asker.update(HOLDER, b"", digest, 0.0)
     assert ask(asker, [], until=5.0) == ([], 5.0)
     at = asker.next_timer()
     assert at is not None
     assert 5.0 < at <= 6.0
-    assert ask(asker, [OWNER])[0] == [Fetch(OWNER, (digest,))]
+    assert ask(asker, [HOLDER])[0] == [Fetch(HOLDER, (digest,))]
 
 
 def test_a_request_times_out_but_a_late_answer_is_still_used() -> None:
     asker, (digest, told) = store(), body()
-    asker.update(OWNER, b"", digest, 0.0)
-    [late], first = ask(asker, [OWNER])
-    [again], second = ask(asker, [OWNER])
+    asker.update(HOLDER, b"", digest, 0.0)
+    [late], first = ask(asker, [HOLDER])
+    [again], second = ask(asker, [HOLDER])
     assert second - first > 15.0
     for _ in range(6):
         asker.failed(late, second)
     assert asker.is_wanted(digest)
     assert asker.next_timer() == second + 15.0
     assert asker.due(second, PEERS) == []
-    assert asker.answered(late, {digest: told}, second) == [OWNER]
+    assert asker.answered(late, {digest: told}, second) == [HOLDER]
     assert asker.answered(again, {digest: told}, second) == []
     assert asker.next_timer() is None
 
 
-def test_a_thousand_members_do_not_ask_the_owner_at_once() -> None:
+def test_a_thousand_members_do_not_ask_the_holder_at_once() -> None:
     peers = [f"{number:032x}" for number in range(1000)]
     times = []
     for seed in range(200):
@@ -275,17 +275,17 @@ def test_a_new_node_fetches_a_thousand_bodies_in_few_requests() -> None:
     assert took < 5.0
 
 
-def test_bodies_that_one_member_lacks_are_requested_from_their_owners() -> None:
+def test_bodies_that_one_member_lacks_are_requested_from_their_holders() -> None:
     asker, bodies = store(), [body(number) for number in range(20)]
     peers = [f"{number:032x}" for number in range(20)]
     for peer, (digest, _) in zip(peers, bodies, strict=True):
         asker.update(peer, b"", digest, 0.0)
-    owner_of = {digest: peer for peer, (digest, _) in zip(peers, bodies, strict=True)}
+    holder_of = {digest: peer for peer, (digest, _) in zip(peers, bodies, strict=True)}
     known, told = set[str](), dict(bodies)
     while fetches := ask(asker, peers)[0]:
         at = asker.next_timer() or 0.0
         for fetch in fetches:
-            own = {digest: told[digest] for digest in fetch.digests if owner_of[digest] == fetch.node_id}
+            own = {digest: told[digest] for digest in fetch.digests if holder_of[digest] == fetch.node_id}
             known.update(asker.answered(fetch, own, at))
     assert known == set(peers)
 
@@ -294,10 +294,10 @@ def test_a_member_gets_one_request_at_a_time() -> None:
     asker, bodies = store(), [body(number) for number in range(300)]
     for number, (digest, _) in enumerate(bodies):
         asker.update(f"{number:032x}", b"", digest, 0.0)
-    [fetch] = asker.due(0.0, [OWNER])
-    assert ask(asker, [OWNER], until=10.0)[0] == []
+    [fetch] = asker.due(0.0, [HOLDER])
+    assert ask(asker, [HOLDER], until=10.0)[0] == []
     asker.answered(fetch, {digest: dict(bodies)[digest] for digest in fetch.digests}, 10.0)
-    [second] = asker.due(10.1, [OWNER])
+    [second] = asker.due(10.1, [HOLDER])
     assert not set(second.digests) & set(fetch.digests)
 
 
@@ -350,17 +350,17 @@ def test_a_node_always_keeps_its_own_body() -> None:
     assert mine.set_own(told.data) == digest
     assert mine.body(digest) == told
     assert mine.held_bytes == 0
-    mine.update(OWNER, b"", digest, 0.0)
-    mine.update(OWNER, digest, other, 0.0)
+    mine.update(HOLDER, b"", digest, 0.0)
+    mine.update(HOLDER, digest, other, 0.0)
     assert mine.body(digest) == told
     assert mine.set_own(b"") == b""
     assert mine.body(digest) is None
 
 
-def test_a_body_that_others_use_outlives_the_owners_change() -> None:
+def test_a_body_that_others_use_outlives_the_holders_change() -> None:
     mine, (digest, told) = store(), body()
     mine.set_own(told.data)
-    mine.update(OWNER, b"", digest, 0.0)
+    mine.update(HOLDER, b"", digest, 0.0)
     assert mine.next_timer() is None
     mine.set_own(b"")
     assert mine.body(digest) == told

@@ -287,7 +287,7 @@ def test_a_grant_lasts_from_its_request_until_the_next_one_has_timed_out():
         assert node.writable == has_lease
 
 
-def test_a_grant_does_not_count_if_its_owner_is_silent():
+def test_a_grant_does_not_count_if_its_claimant_is_silent():
     world = after_a_failure()
     world.cut(1)
     world.run(20)
@@ -301,7 +301,7 @@ def test_a_grant_does_not_count_if_its_owner_is_silent():
 
 
 @pytest.mark.parametrize(("silent", "wanting"), [(2, [True, True, False]), (0, [True, False, False])])
-def test_the_lease_is_wanted_before_the_proof_expires_but_not_for_a_silent_owner(silent, wanting):
+def test_the_lease_is_wanted_before_the_proof_expires_but_not_for_a_silent_claimant(silent, wanting):
     world = World(3, LEASE)
     world.cut(silent)
     world.run(13, always_writable=range(3))
@@ -371,7 +371,7 @@ def test_a_lost_witness_gets_an_empty_datagram_once_a_minute_in_the_end():
 
 
 @pytest.mark.medium
-def test_a_grant_counts_if_the_owner_only_answers_other_nodes():
+def test_a_grant_counts_if_the_claimant_only_answers_other_nodes():
     world = after_a_failure()
     world.start(3, world.nodes.values())
     world.is_cut = lambda *ends: sorted(ends) == [0, 1]
@@ -381,7 +381,7 @@ def test_a_grant_counts_if_the_owner_only_answers_other_nodes():
         world.run(10, always_writable=[1])
 
 
-def test_a_grant_counts_if_the_owner_has_left_during_the_request():
+def test_a_grant_counts_if_the_claimant_has_left_during_the_request():
     world = after_a_failure()
     world[1].request_lease(meanwhile=[record(0, state=NodeState.LEFT)])
     world.run(14)
@@ -439,7 +439,7 @@ def test_a_message_is_only_decoded_at_its_exact_size(message, size):
     "changes",
     [
         {"proof_age": -1.0},
-        {"owner_age": -1.0},
+        {"claimant_age": -1.0},
         {"proof_age": math.nan},
         {"named": (NAMED,) * (MAX_NAMED + 1)},
         {"named": (msgspec.structs.replace(NAMED, lost_for=-1.0),)},
