@@ -65,7 +65,6 @@ nav:
           - reference/project-files.md
       - Services and calls:
           - reference/types.md
-          - reference/errors.md
           - reference/middleware.md
           - reference/streaming.md
           - reference/state.md

@@ -55,18 +55,14 @@ def code(cell: str) -> list[str]:
 # --- names and numbers
 
 
-def test_every_status_is_explained_with_its_class() -> None:
-    rows = [(*cells[0].split(), *cells[1:]) for cells in tables_of(REFERENCE / "errors.md", "Statuses")]
-    assert [(int(number), *code(name)) for number, name, *_ in rows] == [
-        (each.value, each.name) for each in rpcnet.Status
-    ]
-    for number, _, name, *_ in rows:
-        assert code(name) == ([type(error_for_status(int(number), "")).__name__] if int(number) else [])
+def test_the_class_of_every_status_is_listed() -> None:
+    listed = {name for first, _ in tables_of(DOCS / "errors.md", "Statuses") for name in code(first)}
+    assert listed == {type(error_for_status(each.value, "")).__name__ for each in rpcnet.Status if each.value}
 
 
 def test_every_error_without_a_status_is_listed() -> None:
     listed = {
-        name for first, _ in tables_of(REFERENCE / "errors.md", "Errors without a status") for name in code(first)
+        name for first, _ in tables_of(DOCS / "errors.md", "Errors without a status") for name in code(first)
     }
     exported = [getattr(rpcnet.errors, name) for name in rpcnet.errors.__all__]
     direct = {each.__name__ for each in exported if rpcnet.RpcNetError in getattr(each, "__bases__", ())}
