@@ -66,7 +66,6 @@ nav:
       - Services and calls:
           - reference/types.md
           - reference/middleware.md
-          - reference/streaming.md
           - reference/state.md
           - reference/testing.md
           - reference/gateway-json.md

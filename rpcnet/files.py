@@ -219,6 +219,12 @@ def read_file(
 ) -> AsyncIterator[bytes]:
     """Read a file as a stream of bytes, to pass it to a call or return it from a handler.
 
+    A file that has only grown, such as a log, is sent up to its end. To tell these cases apart, the sender reads the
+    file a second time if it has changed during the transfer, or in the two seconds before.
+
+    Blocks have just under 1 MiB. If you lower ``max_message_bytes`` below that, send your own blocks from a generator.
+    To send a file by lines, pass ``(line for line in file)``.
+
     Args:
         path: the file; it is opened when the first block is needed.
         start: the position to start from, to resume a transfer.
@@ -277,6 +283,15 @@ async def save_file(
 
     The data is written to ``path`` with ``.part`` appended, and gets its name when it is complete. After an error or a
     cancellation, the partial file remains, unless it is empty or the error is :class:`DataLoss`.
+
+    A replaced file also keeps its owner and group if the current user may set them. On Windows, the new file gets the
+    permissions of the directory. Other hard links keep the old content. A pipe or a device has no partial file, so
+    ``start`` must be 0, and a wrong hash is only reported after the data has been written.
+
+    A symbolic link at the path is only followed if it belongs to the current user, to root, or to the owner of its
+    target. Links among the parent directories of the path are always followed. In a directory with the sticky bit, such
+    as ``/tmp``, ``save_file`` does not write to a pipe or a partial file of another user. If the file to replace is in
+    such a directory and belongs to another user, the new file gets the mode 0600.
 
     Args:
         path: the file; an existing one is replaced at the end, and keeps its permissions. A symbolic link is followed.

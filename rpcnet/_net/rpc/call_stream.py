@@ -30,6 +30,17 @@ Three flags say what has ended. Each changes only once, and they may change in a
 
 The other methods combine these steps. ``succeed`` and ``fail`` are ``stop_sending`` and ``end``, with a result or an
 error. ``abort`` is ``finish``, with an error if values were missing or unread.
+
+What an application notices:
+
+* ``AsyncIterable`` and ``AsyncGenerator`` mean the same as ``AsyncIterator``. A handler's generator runs and is closed
+  in the call's own task, so it may hold nurseries and cancel scopes open across a ``yield``.
+* When the requests end, the handler's ``async for`` ends, and the handler can still send results. If a handler returns
+  before it has read all requests, the caller stops sending and gets the response.
+* A caller's first request is read only after a server has accepted the call. A plain generator runs in a thread, and
+  may be 64 KiB and one value ahead. Closing the iterator may take up to 5 seconds. If a plain iterator is blocked at
+  that time, as ``iter(queue.get, None)`` can be, the call waits only 0.2 seconds for it. The iterator's thread then
+  keeps running. When the next value comes, the thread drops that value and closes the iterator.
 """
 
 from __future__ import annotations
