@@ -65,7 +65,6 @@ nav:
           - reference/project-files.md
       - Services and calls:
           - reference/types.md
-          - reference/middleware.md
           - reference/state.md
           - reference/testing.md
           - reference/gateway-json.md

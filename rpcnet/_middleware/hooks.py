@@ -82,6 +82,24 @@ def hook(function: Callable[..., Iterator[None] | None], /) -> Middleware[Any]:
     The error of the call is raised at the ``yield``; the result is not available. In return, a hook costs neither a
     task nor a copy of a value.
 
+    * Context. A hook runs in the thread of the event loop, in no particular task. If it yields, it is resumed exactly
+      once, with the same context variables.
+    * Errors. A hook can change or replace the error of the call, but not suppress it. If a hook raises an error after a
+      successful call, that error replaces the result.
+    * Cancellation is raised at the ``yield`` as ``CallCancelled`` or ``DeadlineExceeded``, or as ``Unavailable`` if the
+      server stops. A hook cannot replace it.
+    * Mistakes fail the call: returning or yielding a value other than None, yielding twice, and yielding inside a
+      cancel scope.
+    * Arguments must only be read, not changed. ``call.arguments`` usually decodes them again on each access, even at
+      the client. Each decoding runs their validators.
+    * Serialization. If arguments cannot be encoded, or a result cannot be decoded, a client's hooks see that as the
+      error of the call. If a result cannot be encoded, the hooks at the start of a server's list, before any async
+      middleware, see that error.
+    * Cost. Hooks can be cheaper than async middleware, because they need no task and no copy of the arguments. That
+      holds for the hooks at the start of a server's list, and for a client's list that has only hooks. So if the order
+      does not matter, list your hooks first. Any other hook costs as much as async middleware. So do a client's hooks
+      in calls with streams, and in the JSON calls of a gateway.
+
     Raises:
         ConfigError: the argument is async, or is not a function.
     """

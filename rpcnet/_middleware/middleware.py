@@ -11,6 +11,21 @@ The rules of this file:
   an error. If the results are a stream, it can only raise.
 * Errors are passed on unchanged, except that an exception group with a single error is replaced by that error. Such a
   group only comes from a nursery in a middleware, and the caller expects the error itself.
+
+What the author of middleware notices:
+
+* Order on a server. A call first passes ``allow=`` and the server's limits, then the list, then decoding and
+  validation, and then reaches the handler. So invalid arguments raise ``InvalidArgument`` inside the middleware: from
+  ``proceed()``, at a hook's ``yield``, or when the middleware reads the arguments. A gateway also checks a request
+  against the published schema before it makes the call.
+* Result. ``proceed()`` returns the result, or None after the last value of a stream. What the middleware returns or
+  raises becomes the result or error of the call.
+* Copies. Middleware gets its own copy of the arguments. At the server, it also gets a copy of the result or the
+  declared error. So middleware may await, or change these values, without affecting the program's objects. Copying
+  takes longer than encoding, which is noticeable with thousands of objects. Objects with a ``__del__``, and objects of
+  classes that cannot be sent, are not copied.
+* Short-circuiting. Call ``proceed()`` at most once, in the middleware's own task. A middleware that does not call
+  ``proceed()`` must return a result itself, or raise. If the method returns a stream, such a middleware can only raise.
 """
 
 from __future__ import annotations

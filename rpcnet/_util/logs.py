@@ -101,6 +101,18 @@ class LogFields(logging.Filter):
     in ``x_request_id``. Unknown fields are empty strings.
 
     ``rpcnet run``, ``rpcnet gateway`` and worker processes add this filter to the handlers of the root logger.
+
+    A key's field has the first 200 characters of the value, percent-encoded. A bearer token or a JWT is logged as
+    ``<hidden>``. In the gateway, ``peer`` is the client's IP address. Without OpenTelemetry, propagate ``traceparent``,
+    so that the logs of later hops have the trace id. In the commands and in worker processes, rpcnet's own records are
+    escaped under any format string, but not by a subclass of ``Formatter``. A root handler that was installed before
+    the command started only replaces the default log if it writes to the console.
+
+    A record of the access log has the further fields ``status`` and ``seconds``, and in the gateway ``http_method``,
+    ``path`` and ``http_status`` (499 if no response was sent). It has the level ``INFO``, whatever the level of the
+    root logger, and is written outside the call's context. Each attempt is logged, also if it is refused. Built-in
+    services, calls that exceed a limit of their connection, health checks, malformed HTTP and query strings are not
+    logged.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
