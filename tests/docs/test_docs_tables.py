@@ -61,9 +61,7 @@ def test_the_class_of_every_status_is_listed() -> None:
 
 
 def test_every_error_without_a_status_is_listed() -> None:
-    listed = {
-        name for first, _ in tables_of(DOCS / "errors.md", "Errors without a status") for name in code(first)
-    }
+    listed = {name for first, _ in tables_of(DOCS / "errors.md", "Errors without a status") for name in code(first)}
     exported = [getattr(rpcnet.errors, name) for name in rpcnet.errors.__all__]
     direct = {each.__name__ for each in exported if rpcnet.RpcNetError in getattr(each, "__bases__", ())}
     assert listed == direct - {"StatusError"}
