@@ -285,7 +285,7 @@ class Watch:
             method.outliers.failed_job(node, now)  # This only records the failure among the recent outcomes.
             request = self._caller.request_of(attempt)
             places.failed(request, node, reason, attempt.begun, now)  # This judges it, and adds it to `failures`.
-            # If the job will be repeated, the judge can wait for proof that the node is broken: the job's success on
+            # If the job will be repeated, the judge can wait for a cross-check of the node: the job's success on
             # another node. That is not done for an error with `hops`, which comes from a call that the handler made.
             if reason is Reason.ERRORS and not error.hops and self._caller.is_repeatable(attempt.target):
                 places.judge.repeats(request.failures[-1])

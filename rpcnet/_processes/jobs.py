@@ -24,9 +24,9 @@ The rules of this file:
 The processes of a pool share a machine and their code, so an invalid input is a likelier cause than a broken process.
 Two rules therefore differ from those for nodes:
 
-* At most half of the processes pause without proof that they are broken. The proof is a job that has failed in the
-  process, and then succeeded in another one. If all jobs of one caller fail, in several processes, the node blames that
-  caller's inputs, and pauses no process for them.
+* At most half of the processes pause without a cross-check against them. The cross-check is a job that has failed in
+  the process, and then succeeded in another one. If all jobs of one caller fail, in several processes, the node blames
+  that caller's inputs, and pauses no process for them.
 * A retry waits for another process for at most half of the time until its deadline, or half of ``queue_timeout`` if
   that is shorter. Then it takes any process, even one in which it has failed. A retry with neither a deadline nor a
   ``queue_timeout`` waits for as long as the jobs in the other processes take.

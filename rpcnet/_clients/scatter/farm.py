@@ -291,17 +291,18 @@ class Stage:
         # An upload is slow if it has lasted for the longest interval between two polls.
         slow = {session for session in connected if uploading_since.get(session, now) <= now - _LONGEST_INTERVAL}
         latest_start = max([uploading_since[session] for session in slow], default=now)
-        # The proof is a quick answer to a probe that was sent after the slow uploads had had time to fill a link.
+        # The sign is a quick answer to a probe that was sent after the slow uploads had had time to fill a link.
         # `path.passes` says whether the connection has had such an answer, and no late answer since.
         unproved = [session for session in idle if not session.path.passes(latest_start)]
         for session in unproved[:_MAX_PROBES]:
-            if uploading_since:  # Uploads are in progress, so a quick answer can be the proof.
+            if uploading_since:  # Uploads are in progress, so a quick answer can be that sign.
                 connected[session].probe()
             elif self.farm.request_bytes > _SHORT_BYTES and session.path.usual.seconds == math.inf:
                 # Large uploads are about to begin, and the usual delay is still unknown. Measure that delay now,
                 # because later probes are compared with it.
                 connected[session].probe()
-        # The idle connections are clear if there are any, all have their proof, and none has recently had a late probe.
+        # The idle connections are clear if there are any, all have shown that sign, and none has recently had a late
+        # probe.
         is_clear = idle and not unproved and all(session.path.late_at < now - _SUSPECTED_FOR for session in idle)
         return slow if is_clear else set()
 

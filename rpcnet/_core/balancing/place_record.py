@@ -20,7 +20,7 @@ The rules of this file:
 * A running job that has already lasted much longer than the failures took has *outlasted* them. It counts as a success
   for as long as it runs.
 * A place is *proven broken* if a job that has failed there has succeeded elsewhere, since the place's failures began.
-  That success is the *proof*. A job that fails elsewhere too is a *bad input*.
+  That success is the *cross-check*. A job that fails elsewhere too is a *bad input*.
 * A *pause* keeps all jobs from a place that is to blame. A *rest* is for retries, which avoid any failing place: once
   the place has had no failure for a while, a retry may test whether it has been repaired.
 * A retry normally avoids the places where its job has failed. A *trusted* place may get the job again, because its
@@ -40,7 +40,7 @@ unlucky places idle."""
 BAD_INPUTS_FOR_TRUST = 3
 """After this many of its failures have turned out to be bad inputs, a place is trusted with retries. Fewer would send
 good jobs back to a flaky place, and more would make bad inputs queue for a small place."""
-_PROOF_LIFETIME = 600.0
+_CROSS_CHECK_LIFETIME = 600.0
 """Seconds for which a place is not trusted after it was proven broken. A shorter time would send good jobs back to a
 flaky place, and a longer one would make bad inputs queue for a small place."""
 _IDLE_JOBS = 3
@@ -68,7 +68,7 @@ class Finding(enum.Enum):
     WORKS = enum.auto()
     FAILS = enum.auto()
     TO_BLAME = enum.auto()
-    """The place keeps failing while another place does better, and no proof of that is still awaited."""
+    """The place keeps failing while another place does better, and no cross-check is still awaited."""
     NOT_TO_BLAME = enum.auto()
     PAUSE_RUNS = enum.auto()
     PAUSE_IS_OVER = enum.auto()
@@ -122,12 +122,12 @@ class FailureRun(msgspec.Struct, eq=False):
     """The length of the latest pause in seconds; 0 if there was none."""
     resumes_at: float = -inf
     """The end of that pause. A pause only holds a place back while the place is to blame."""
-    lacks_proof: bool = False
-    """Whether a proof is awaited. Until it comes, the place is not blamed, unless it hangs.
+    lacks_cross_check: bool = False
+    """Whether a cross-check is awaited. Until it comes, the place is not blamed, unless it hangs.
 
-    Only a retry can bring a proof. So ``places.py`` sets this when a job that has failed in this run is retried, or
-    fails elsewhere too, and clears it when such a job succeeds elsewhere. If jobs are never retried, the flag stays
-    false, and a place can be blamed without a proof.
+    Only a retry can bring a cross-check. So ``places.py`` sets this when a job that has failed in this run is retried,
+    or fails elsewhere too, and clears it when such a job succeeds elsewhere. If jobs are never retried, the flag stays
+    false, and a place can be blamed without a cross-check.
     """
 
     def cancel_pause(self) -> None:
@@ -218,4 +218,8 @@ class PlaceRecord(msgspec.Struct, eq=False):
 
     def is_trusted(self, now: float) -> bool:
         """Return whether the place is healthy, and the jobs that it has failed lately were bad inputs."""
-        return self.is_healthy and self.bad_inputs >= BAD_INPUTS_FOR_TRUST and now >= self.proven_at + _PROOF_LIFETIME
+        return (
+            self.is_healthy
+            and self.bad_inputs >= BAD_INPUTS_FOR_TRUST
+            and now >= self.proven_at + _CROSS_CHECK_LIFETIME
+        )

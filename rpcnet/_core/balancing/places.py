@@ -11,15 +11,16 @@ For example, node b lacks a package:
 2. b fails job 2. From the second failure on, ``failed`` prepares a *pause*, a time without new jobs. The pause does not
    apply yet.
 3. The jobs are retried on node a. They may be bad inputs, so b awaits the outcome, and goes on getting jobs.
-4. Job 1 succeeds on a. That is the *proof* that b is broken.
-5. ``review`` finds b *to blame*: another place does better, and no proof is awaited. Only now does the pause apply.
+4. Job 1 succeeds on a. That is the *cross-check*, which shows that b is broken.
+5. ``review`` finds b *to blame*: another place does better, and no cross-check is awaited. Only now does the pause
+   apply.
 6. After the pause, b gets one job as a *trial*. If the trial fails, the pause doubles. If it succeeds, the run is over.
 
 The rules of this file:
 
 * If all places fail alike, none is to blame, and all go on getting jobs.
-* If failed jobs are not retried, no proof can ever come, so none is awaited. A place that *hangs*, which means that its
-  latest job has timed out, needs no proof either.
+* If failed jobs are not retried, no cross-check can ever come, so none is awaited. A place that *hangs*, which means
+  that its latest job has timed out, needs no cross-check either.
 * A running job has *outlasted* the failures once it has run for twice as long as they took. It has then probably got
   past their cause, and counts as a success. So nobody has to wait for the end of a long job to see that a place works.
 * A place is *healthy* if it has never failed, or if a job that counts as a success has begun since its run began.
@@ -34,12 +35,12 @@ Each place has a ``PlaceRecord`` (``place_record.py``). Its main fields are time
     outlasting          the start of the latest running job that has outlasted the failures, by more than `_JITTER`
     barely_outlasting   the same without that margin; it is known sooner, but does not make the place healthy
     worked              the later of `succeeded` and `outlasting`
-    proven_at           when the latest proof against the place has come
+    proven_at           when the latest cross-check against the place has come
 
-The two flags for the proof are not opposites. ``run.lacks_proof`` says that a proof is awaited, which holds back the
-pause. ``is_proven_broken`` says that any proof has come since the run began::
+The two flags for the cross-check are not opposites. ``run.lacks_cross_check`` says that a cross-check is awaited, which
+holds back the pause. ``is_proven_broken`` says that any cross-check has come since the run began::
 
-    what happens to a job of the run    noted by        run.lacks_proof                 is_proven_broken
+    what happens to a job of the run    noted by        run.lacks_cross_check           is_proven_broken
     it begins the run                   `failed`        False                           False
     it is retried                       `repeats`       True, unless proven broken      unchanged
     it succeeds elsewhere               `succeeded`     False                           True
@@ -139,7 +140,7 @@ class Places(Generic[K]):
                 broken = self._place(failure.place)
                 broken.proven_at = now
                 if failure.begun >= broken.run.since:  # The failure belongs to the current run of that place.
-                    broken.run.lacks_proof = False
+                    broken.run.lacks_cross_check = False
 
     def failed(
         self, key: K, begun: float, now: float, earlier: Collection[Failure[K]] = (), *, hangs: bool = False
@@ -153,11 +154,11 @@ class Places(Generic[K]):
             place.check_health()
 
         # If the job has failed elsewhere too, it seems to be a bad input, which speaks for those other places. They
-        # need a new proof before they pause: an older proof may have come from an error that has passed.
+        # need a new cross-check before they pause: an older cross-check may have come from an error that has passed.
         failed_elsewhere = [failure for failure in earlier if failure.place != key]
         for failure in failed_elsewhere:
             self._place(failure.place).bad_inputs += 1
-            self._demand_proof(failure)
+            self._demand_cross_check(failure)
 
         # Add the failure to the place's run, or begin a new run.
         if place.is_healthy:
@@ -187,20 +188,20 @@ class Places(Generic[K]):
         self._last_failure_took = took
         self.failing[key] = place
         if earlier:
-            # This attempt was itself a retry, so jobs of its kind are retried, and a proof can come.
+            # This attempt was itself a retry, so jobs of its kind are retried, and a cross-check can come.
             self.repeats(Failure(key, begun))
         return run.length
 
     def repeats(self, failure: Failure[K]) -> None:
-        """Record that a job is retried after this failure. Its place then awaits the proof, unless it has one."""
+        """Record that a job is retried after this failure. Its place then awaits the cross-check, unless it has one."""
         if not self._place(failure.place).is_proven_broken:
-            self._demand_proof(failure)
+            self._demand_cross_check(failure)
 
-    def _demand_proof(self, failure: Failure[K]) -> None:
-        """Let a place wait for a proof before it pauses, if this failure belongs to its current run."""
+    def _demand_cross_check(self, failure: Failure[K]) -> None:
+        """Let a place wait for a cross-check before it pauses, if this failure belongs to its current run."""
         run = self._place(failure.place).run
         is_in_current_run = failure.begun >= run.since
-        run.lacks_proof = run.lacks_proof or is_in_current_run
+        run.lacks_cross_check = run.lacks_cross_check or is_in_current_run
 
     def reconsider(self, now: float) -> bool:
         """End all pauses with a trial now, because a job cannot wait; return whether any pause was still running."""
@@ -256,11 +257,11 @@ class Places(Generic[K]):
         return min(due, next_rested_at)
 
     def _presume_broken(self, keys: Collection[K], now: float) -> float:
-        """Treat nodes with many quick failures as proven broken, if a long job may be delaying the real proof.
+        """Treat nodes with many quick failures as proven broken, if a long job may be delaying the real cross-check.
 
         For example, node b has failed many jobs. Their retries wait for node a, which is busy with one long job, so no
-        proof can come. A retry only returns to b once b has rested and is proven broken. If b is repaired meanwhile,
-        nobody would find out. So this method presumes the proof as soon as b has rested.
+        cross-check can come. A retry only returns to b once b has rested and is proven broken. If b is repaired
+        meanwhile, nobody would find out. So this method presumes the cross-check as soon as b has rested.
 
         Returns:
             When the next such node will have rested, so that another review is due.
@@ -272,7 +273,7 @@ class Places(Generic[K]):
         for place in self.failing.values():
             run = place.run
             fails_quickly = 2 * run.fails_after < (usual or inf)
-            is_likely_broken = run.lacks_proof and run.length > 2 * FEW_FAILURES and fails_quickly
+            is_likely_broken = run.lacks_cross_check and run.length > 2 * FEW_FAILURES and fails_quickly
             is_excused = place.bad_inputs >= BAD_INPUTS_FOR_TRUST  # Several of its failures were bad inputs.
             if not is_likely_broken or place.is_proven_broken or is_excused:
                 continue
@@ -352,7 +353,7 @@ class Places(Generic[K]):
         """Compare each failing place with the usable places, ``keys``, and return the places that are to blame.
 
         A place that is no worse than the others is *among the best*. This method cancels its pause, and may grant
-        extra trials because of its failures. Any other place is to blame if it has a pause and awaits no proof.
+        extra trials because of its failures. Any other place is to blame if it has a pause and awaits no cross-check.
         """
         usable = [self._place(key) for key in keys]
         # `may_have_worked_at` is the later of `worked` and `barely_outlasting`, and infinite for a healthy place. So a
@@ -374,8 +375,9 @@ class Places(Generic[K]):
             if is_among_best:
                 run.cancel_pause()
                 self._grant_extra_trials(run, now)
-            elif run.pause >= _JITTER and not place.is_healthy and (place.hangs or not run.lacks_proof):
-                # The pause is long enough to matter, and no proof is awaited. A place that hangs needs no proof.
+            elif run.pause >= _JITTER and not place.is_healthy and (place.hangs or not run.lacks_cross_check):
+                # The pause is long enough to matter, and no cross-check is awaited. A place that hangs needs no
+                # cross-check.
                 blamed.append(key)
 
         if keys and set(blamed).issuperset(keys):
@@ -386,8 +388,8 @@ class Places(Generic[K]):
         if not self._share_one_machine:
             return set(blamed)
 
-        # The processes of a pool share a machine and its code. So without proof, at most half of them pause: the
-        # processes whose last success is longest ago.
+        # The processes of a pool share a machine and its code. So without a cross-check, at most half of them pause:
+        # the processes whose last success is longest ago.
         worst_first = sorted([key for key in blamed if key in keys], key=lambda key: self.failing[key].worked)
         return {
             key for rank, key in enumerate(worst_first) if rank < len(keys) // 2 or self.failing[key].is_proven_broken

@@ -12,9 +12,9 @@ that place is busy.
 * ``worked`` is the time at which the place began its latest good job, and ``run.since`` is the time at which it began
   the first failed job of its run. ``may_have_worked_at`` is like ``worked``, but accepts weaker evidence of a good job.
   For a healthy place it is infinite.
-* A place is *proven broken* if a job that failed there has then succeeded elsewhere. The proof stays when the place is
-  healthy again, until its next run begins. A job that fails elsewhere too is a *bad input*. A place *may be innocent*
-  if it neither hangs nor is proven broken.
+* A place is *proven broken* if a job that failed there has then succeeded elsewhere. The cross-check stays when the
+  place is healthy again, until its next run begins. A job that fails elsewhere too is a *bad input*. A place *may be
+  innocent* if it neither hangs nor is proven broken.
 * A healthy place is *trusted* if several of its failures have turned out to be bad inputs.
 * A failing place may be *paused*, and then gets no new jobs until ``run.resumes_at``. It has *rested* when it has had
   no failure for a while.
@@ -146,8 +146,8 @@ class RetryChoice(msgspec.Struct, frozen=True, kw_only=True):
 
     def _probes(self, places: list[PlaceRecord], awaited: Collection[PlaceRecord]) -> list[PlaceRecord]:
         """Return the places that are worth a spare attempt, because they have been repaired, or may have been."""
-        # A *culprit* has failed a good job. Either that job was in its latest run, or the proof has come while this job
-        # was waiting.
+        # A *culprit* has failed a good job. Either that job was in its latest run, or the cross-check has come while
+        # this job was waiting.
         culprits = {place for place in places if place.is_proven_broken or place.proven_at > self.waits_since}
         idle = [place for place in places if not self.is_busy(place)]
 

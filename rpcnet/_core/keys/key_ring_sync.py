@@ -18,8 +18,9 @@ The rules of this file:
   one, the first node sends its keys in a second note.
 * A certificate alone is not enough to get or set keys. The connection must have verified the other node's name, and
   that node must also prove that it knows a key that this node has or had.
-* A *proof* is a keyed hash of the prover's name, so it is useless to other nodes. The hash is keyed with the key's
-  *checker*, a value that is derived from the key and cannot decrypt. Of a removed key, a node only keeps the checker.
+* A *MAC* (message authentication code) is a keyed hash of the prover's name, so it is useless to other nodes. The hash
+  is keyed with the key's *checker*, a value that is derived from the key and cannot decrypt. Of a removed key, a node
+  only keeps the checker.
 * A configured key also stands for its *substitutes*, the derived keys that a ring installs if the key's one-byte id is
   taken (``keyring.py``). The cluster may have installed one of them instead of the key.
 * Messages are validated completely before any part is used.
@@ -27,7 +28,7 @@ The rules of this file:
 Layouts, with the size of each part in bytes::
 
     tag       kind 1 | changes 8 | hash 8 | the exchange of state
-    note      kind 1 | changes 8 | hash 8 | count 1 | proof 16 each | count 1 | key 32 each, the one in use first
+    note      kind 1 | changes 8 | hash 8 | count 1 | MAC 16 each | count 1 | key 32 each, the one in use first
 """
 
 from __future__ import annotations
@@ -53,9 +54,9 @@ _TAG = 0x4B
 _NOTE = 0x4E
 _HEAD = struct.Struct("!BQ8s")
 _PRINT_BYTES = 8
-_PROOF_BYTES = 16
+_MAC_BYTES = 16
 _MAX_FORMER = 8
-"""How many removed keys are still accepted in proofs, besides those that the node started with."""
+"""How many removed keys are still accepted in MACs, besides those that the node started with."""
 
 
 class RingVersion(msgspec.Struct, frozen=True, order=True):
@@ -78,7 +79,7 @@ def print_of(fingerprints: Sequence[str]) -> bytes:
 
 
 def _checker(key: GossipKey) -> bytes:
-    """Derive the value that makes and checks proofs of knowing a key, without revealing the key."""
+    """Derive the value that makes and checks the MACs that show knowledge of a key, without revealing the key."""
     return hashlib.blake2b(key.secret, digest_size=KEY_BYTES, person=b"rpcnet key knows").digest()
 
 
@@ -89,8 +90,8 @@ def is_note(message: bytes) -> bool:
 
 def carries_keys(note: bytes) -> bool:
     """Return whether a note contains keys, which is the case if anything follows the byte with their number."""
-    n_proofs = int.from_bytes(note[_HEAD.size : _HEAD.size + 1])
-    return len(note) > _HEAD.size + 1 + n_proofs * _PROOF_BYTES + 1
+    n_macs = int.from_bytes(note[_HEAD.size : _HEAD.size + 1])
+    return len(note) > _HEAD.size + 1 + n_macs * _MAC_BYTES + 1
 
 
 class RingHolder(Protocol):
@@ -108,7 +109,7 @@ class _Note(msgspec.Struct, frozen=True):
     """A decoded note. ``ring`` is None if the note has no keys."""
 
     version: RingVersion
-    proofs: tuple[bytes, ...]
+    macs: tuple[bytes, ...]
     ring: KeyRing | None
 
 
@@ -246,25 +247,25 @@ class KeyRingSync:
             self._take(note.ring, note.version.changes)
 
     def _note(self, *, has_keys: bool) -> bytes:
-        """Encode a note with this node's version and a proof for each key that it has or had."""
-        proofs = [_prove(known, self._cluster, self._name) for known in self._known()]
+        """Encode a note with this node's version and a MAC for each key that it has or had."""
+        macs = [_prove(known, self._cluster, self._name) for known in self._known()]
         keys = [key.secret for key in self.ring.keys] if has_keys else []
         head = _HEAD.pack(_NOTE, self._version.changes, self._version.hash)
-        return b"".join((head, bytes((len(proofs),)), *proofs, bytes((len(keys),)), *keys))
+        return b"".join((head, bytes((len(macs),)), *macs, bytes((len(keys),)), *keys))
 
     def _known(self) -> Iterable[bytes]:
-        """Return the checkers of all keys that count in proofs, each once."""
+        """Return the checkers of all keys that count in MACs, each once."""
         return dict.fromkeys((*self._first, *self._former))
 
     def _is_proven(self, note: _Note, peer: str) -> bool:
         """Return whether a note proves that ``peer`` knows a key that this node has or had."""
-        return any(_prove(known, self._cluster, peer) in note.proofs for known in self._known())
+        return any(_prove(known, self._cluster, peer) in note.macs for known in self._known())
 
 
 def _prove(checker: bytes, cluster: str, name: str) -> bytes:
-    """Return the proof that the node with this name knows the key behind a checker."""
+    """Return the MAC which shows that the node with this name knows the key behind a checker."""
     data = f"{cluster}/{name}".encode()
-    return hashlib.blake2b(data, key=checker, digest_size=_PROOF_BYTES, person=b"rpcnet key proof").digest()
+    return hashlib.blake2b(data, key=checker, digest_size=_MAC_BYTES, person=b"rpcnet key proof").digest()
 
 
 def _read(message: bytes) -> _Note:
@@ -275,7 +276,7 @@ def _read(message: bytes) -> _Note:
         raise MessageError(f"a note of kind {kind} about keys")
     if changes > MAX_CHANGES:
         raise MessageError(f"a key ring that was changed {changes} times")
-    proofs = tuple(reader.take(_PROOF_BYTES) for _ in range(reader.byte()))
+    macs = tuple(reader.take(_MAC_BYTES) for _ in range(reader.byte()))
     secrets = [reader.take(KEY_BYTES) for _ in range(reader.byte())]
     reader.finish()
     ring = None
@@ -286,4 +287,4 @@ def _read(message: bytes) -> _Note:
             raise MessageError(f"invalid key ring: {error}") from None
         if print_of([key.fingerprint for key in ring.keys]) != hashed:
             raise MessageError("a key ring that does not match its hash")
-    return _Note(RingVersion(changes, hashed), proofs, ring)
+    return _Note(RingVersion(changes, hashed), macs, ring)

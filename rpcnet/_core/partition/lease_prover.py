@@ -69,9 +69,7 @@ from .witnesses import NEVER, LeaseWitnesses
 _STALE = 0.6
 """12 s: the age of a proof at which the node wants the lease. A pause that the failure detector tolerates (5 s) ends
 before that, and a request that takes its whole ``timeout`` still ends before the proof expires."""
-_CLAIMANT_OVERDUE = (
-    0.3  # 6 s without an answer of the claimant, which is asked every 4 s; then other nodes are asked too
-)
+_CLAIMANT_OVERDUE = 0.3  # 6 s without an answer of the claimant, which is asked every 4 s; then others are asked too
 _OFTEN = 0.025  # 0.5 s between questions while the claimant's answer is missing, and at least between knocks
 _SELDOM = 0.2  # 4 s between questions about lost witnesses
 _LONGEST_KNOCK_PAUSE = 3.0  # 60 s: three times the duration of a proof
@@ -155,9 +153,8 @@ class LeaseProver(Prover):
         if answer.claimant in self._claimants:
             # The sender heard the claimant `claimant_age` seconds before it answered. The time of the answer is not
             # known, so the age is counted back from the time of the question, which errs on the early side.
-            self._claimants[answer.claimant] = max(
-                self._claimants[answer.claimant], answer.asked_at - answer.claimant_age
-            )
+            heard_at = answer.asked_at - answer.claimant_age
+            self._claimants[answer.claimant] = max(self._claimants[answer.claimant], heard_at)
         if self._needs_proof and not answer.is_presuming:
             # The sender needs a real proof, so this node has joined a cluster, and may no longer presume a quorum.
             self._presumed_at = NEVER

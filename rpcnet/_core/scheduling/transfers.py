@@ -248,7 +248,7 @@ class Path:
 
         answer                                       conclusion
         quick                                        the route was clear when the demand was sent (`_clear_at`)
-        quick, within `_RECOVERY` of a queue         no proof, because the queue may only have drained for a while
+        quick, within `_RECOVERY` of a queue         no sign, because the queue may only have drained for a while
         late                                         the route no longer counts as clear
         late, twice or more in a row                 the same, and the route has a queue (`_queue_seen_at`)
         late, during an upload to this very node     none, because that upload may have caused the delay

@@ -11,7 +11,7 @@ A :class:`QuicEndpoint` has no task, and never waits. The *pump*, which reads th
 A *link* is one connection (``link.py``), and its *handler* is the session that gets its events. An *engine* is an
 implementation of QUIC: the native engine, or the Python engine on aioquic. Each engine has a subclass, which knows how
 datagrams find their connection and how events arrive. A peer is *verified* when its certificate has been checked;
-``link.proof`` is None until then. A link is *dialled* if this side has opened it, and *accepted* otherwise. Only an
+``link.verified`` is None until then. A link is *dialled* if this side has opened it, and *accepted* otherwise. Only an
 accepted link has a *claim*, with which ``admission.py`` counts it towards the limits on connections.
 
 These attributes of a link say how far it is from its end. Each is None until it is set::
@@ -319,7 +319,7 @@ class QuicEndpoint(ABC):
             else:
                 # The closing period is over, so the link is forgotten. Only its ids and the datagrams of its close are
                 # kept, with which `_answer_unknown` answers a verified peer that still sends.
-                if link.proof is not None:
+                if link.verified is not None:
                     self._closed_connections.keep(link.cids, link.close_packets, now)
                 self._forget(link)
         self.settle(now)
@@ -447,18 +447,18 @@ class QuicEndpoint(ABC):
     def _authenticate(self, link: QuicLink) -> None:
         """Verify the peer at the end of the handshake. Then either start the link's handler, or close the link."""
         try:
-            proof = self._identity.prove(link)
+            verified = self._identity.prove(link)
         except Exception as error:  # noqa: BLE001 - any peer that cannot be verified is rejected
             self._refuse(link, str(error))
             return
-        if link.expected_name is not None and link.expected_name != proof.name:
-            self._refuse(link, f"{format_address(link.address)} is node {proof.name!r}, not {link.expected_name!r}")
+        if link.expected_name is not None and link.expected_name != verified.name:
+            self._refuse(link, f"{format_address(link.address)} is node {verified.name!r}, not {link.expected_name!r}")
             return
-        link.proof = proof
-        link.peer_name = proof.name
+        link.verified = verified
+        link.peer_name = verified.name
         link.is_early = False
         # Only an accepted link has a claim, and counts towards the limits of connections.
-        if link.claim is not None and not self._admission.verify(link.claim, proof.name):
+        if link.claim is not None and not self._admission.verify(link.claim, verified.name):
             reason = self._admission.reason
             self._count.refused += 1
             self._warn(_NO_ROOM, format_address(link.address), reason)
@@ -473,7 +473,7 @@ class QuicEndpoint(ABC):
         link.engine.allow_more_streams(self._config.max_calls_per_connection)
         if link.new_ticket is not None:
             # The engine has already sent the peer a ticket for its next connection. That ticket is valid from now on.
-            self._identity.give(link.new_ticket, proof)
+            self._identity.give(link.new_ticket, verified)
         self._finish_early_data(link)
 
     def _finish_early_data(self, link: QuicLink) -> None:
@@ -514,7 +514,7 @@ class QuicEndpoint(ABC):
 
     def _flush_soon(self, link: QuicLink, now: float) -> None:
         """Flush a link together with the others. During the handshake, flush it now: no handler can add any data."""
-        if link.proof is None:
+        if link.verified is None:
             self._flush(link, now)
         else:
             self._mark_dirty(link)
@@ -527,7 +527,7 @@ class QuicEndpoint(ABC):
 
     def _flush(self, link: QuicLink, now: float) -> int:
         """Send a link's output and perhaps its close; return how many datagrams the port has accepted."""
-        if link.touched and link.proof is None and link.closing is None:
+        if link.touched and link.verified is None and link.closing is None:
             return 0  # Its input may have completed the handshake. `settle` verifies the peer first, and then flushes.
         engine = link.engine
         sent = 0
@@ -586,7 +586,7 @@ class QuicEndpoint(ABC):
 
     def _wake_by(self, link: QuicLink, at: float, now: float) -> None:
         """Make sure that a link is woken by the time ``at``, or by the deadline of its handshake."""
-        if link.proof is None:
+        if link.verified is None:
             at = min(at, link.deadline)
         at = max(at, now + _SHORTEST_SLEEP)
         if at < link.wake_at:
@@ -600,7 +600,7 @@ class QuicEndpoint(ABC):
     def _wake(self, link: QuicLink, now: float) -> None:
         """Handle the timer of an open link: the deadline of its handshake, its idle timeout, or the engine's timer."""
         engine = link.engine
-        if link.proof is None and link.closing is None and now >= link.deadline:
+        if link.verified is None and link.closing is None and now >= link.deadline:
             self._time_out(link)
         else:
             at = engine.get_timer()
@@ -609,7 +609,7 @@ class QuicEndpoint(ABC):
                 return
             try:
                 # After the idle timeout, the close is not sent now. It is kept in case the peer sends again.
-                if link.proof is not None and engine.is_idle(now):
+                if link.verified is not None and engine.is_idle(now):
                     self._closed_connections.keep(link.cids, engine.end_idle(now), now)
                 else:
                     engine.handle_timer(now)
@@ -640,7 +640,7 @@ class QuicEndpoint(ABC):
 
     def _finish(self, link: QuicLink, ended: Ended) -> None:
         """Remove a link whose connection has ended, and tell its handler why."""
-        was_verified = link.proof is not None
+        was_verified = link.verified is not None
         # Without `was_ready`, the end is described as a failed handshake. A deliberate close by this side (`closing`)
         # is no such failure, even if the peer was never verified.
         reason = link.reason or describe_end(

@@ -13,7 +13,7 @@ The states of a link, from first to last. A link may skip any state between the 
     state         sign                  entered when
     in handshake  none of those below   the link is created
     early         `is_early`            the endpoint lets data flow on the strength of a ticket
-    ready         `proof` is set        the endpoint has verified the peer; this clears `is_early`
+    ready         `verified` is set     the endpoint has verified the peer; this clears `is_early`
     closing       `closing` is set      the owner calls `close`, or the endpoint refuses or gives up the handshake
     closed        `closed` is set       the endpoint ends the link; `link_closed` follows
 
@@ -47,7 +47,7 @@ from rpcnet.errors import RpcNetError, SecurityError
 from .admission import Claim
 from .close import LinkClosed
 from .connection import Connection, SessionTicket
-from .tickets import Memory, Proof, Ticket, TicketStore
+from .tickets import Memory, Ticket, TicketStore, VerifiedPeer
 
 _LAST_PART = 1 / 12
 """No call starts in this last fraction of the idle timeout. That time must be longer than a round trip."""
@@ -155,10 +155,10 @@ class _LinkState:
         "held",
         "memory",
         "new_ticket",
-        "proof",
         "reason",
         "ticket",
         "touched",
+        "verified",
         "wake_at",
     )
 
@@ -192,7 +192,7 @@ class _LinkState:
         """The ticket that the client presented."""
         self.new_ticket: SessionTicket | None = None
         """The ticket that was sent to the peer. It becomes valid only when the peer is verified."""
-        self.proof: Proof | None = None
+        self.verified: VerifiedPeer | None = None
         """The peer's verified name and certificates; None during the handshake."""
         self.claim: Claim | None = None
         """The link's share of the limits on accepted connections; None if it was dialled."""
@@ -297,7 +297,7 @@ class QuicLink(_LinkState):
     @property
     def is_ready(self) -> bool:
         """Whether the handshake is complete, the peer verified and the link not closed."""
-        return self.proof is not None and self.closing is None and self.closed is None
+        return self.verified is not None and self.closing is None and self.closed is None
 
     def usable_for(self, now: float) -> float:
         """Return for how many more seconds a call may start on this link if the peer stays silent; 0 if none may.
@@ -311,7 +311,7 @@ class QuicLink(_LinkState):
     @property
     def carries_data(self) -> bool:
         """Whether the link is ready or early, and not closed."""
-        return (self.is_early or self.proof is not None) and self.closing is None and self.closed is None
+        return (self.is_early or self.verified is not None) and self.closing is None and self.closed is None
 
     @property
     def remembered(self) -> object:
@@ -320,7 +320,7 @@ class QuicLink(_LinkState):
         The value is None unless the process is recognized, so a restarted peer has no value. During the handshake,
         only a ticket identifies the process. Afterwards its certificate does too, if each process makes its own.
         """
-        if self.proof is not None:
+        if self.verified is not None:
             return self.memory.value
         return None if self.ticket is None else self.ticket.memory.value
 
@@ -459,7 +459,7 @@ class _Process(msgspec.Struct, frozen=True):
     the next link even without a ticket.
     """
 
-    proof: Proof
+    verified: VerifiedPeer
     begins: float
     """The time, in seconds since 1970, from which the certificates are valid."""
     memory: Memory
@@ -567,7 +567,7 @@ class EndpointIdentity(Generic[C_co]):
             )
         return configuration
 
-    def prove(self, link: QuicLink) -> Proof:
+    def prove(self, link: QuicLink) -> VerifiedPeer:
         """Verify a link's peer and return its identity. On a dialled link, also set ``link.memory`` for that peer.
 
         Call it after the handshake, or when TLS has accepted early data.
@@ -578,25 +578,25 @@ class EndpointIdentity(Generic[C_co]):
         ticket = link.ticket if link.engine.is_resumed else None  # A ticket that TLS has not accepted proves nothing.
         shown = tuple(link.engine.peer_chain)
         if not shown and ticket is not None:  # aioquic does not keep the certificates behind a ticket
-            shown = ticket.proof.chain
+            shown = ticket.verified.chain
         process = self._verify(shown)
         if link.is_client:
             # The ticket's memory applies only if the ticket came from a peer with these very certificates.
-            link.memory = ticket.memory if ticket is not None and ticket.proof.chain == shown else process.memory
-        return process.proof
+            link.memory = ticket.memory if ticket is not None and ticket.verified.chain == shown else process.memory
+        return process.verified
 
     def _verify(self, shown: tuple[bytes, ...]) -> _Process:
         """Verify a chain of certificates, unless it is cached and still valid; raise SecurityError if it fails."""
         now = self.wall_clock()
         process = self._processes.get(shown)
-        if process is None or not process.begins <= now < process.proof.expires_at:
+        if process is None or not process.begins <= now < process.verified.expires_at:
             certificates = [parse_certificate(der) for der in shown]
             # The first certificate is the peer's own. `verify` raises if there is none.
             name = self.security.verify(certificates[0] if shown else None, certificates[1:], now)
             begins, ends = zip(*map(validity_of, certificates), strict=True)
             # The chain is valid only while all of its certificates are.
-            proof = Proof(name, min(ends), shown)
-            process = _Process(proof, max(begins), process.memory if process else Memory())
+            verified = VerifiedPeer(name, min(ends), shown)
+            process = _Process(verified, max(begins), process.memory if process else Memory())
         # Only cache the peer if its certificates identify one process; see `_Process`.
         if self.security.issues_per_process:
             self._processes.renew(shown, process)
@@ -613,7 +613,7 @@ class EndpointIdentity(Generic[C_co]):
         ticket = self._obtained.take(key, self._clock(), self.wall_clock()) if self._config.resumption else None
         if ticket is not None:
             try:
-                self._verify(ticket.proof.chain)
+                self._verify(ticket.verified.chain)
             except SecurityError:
                 return None
         return ticket
@@ -625,10 +625,10 @@ class EndpointIdentity(Generic[C_co]):
         link.ticket = self._given.take(name, self._clock(), self.wall_clock())
         return None if link.ticket is None else link.ticket.session
 
-    def give(self, session: SessionTicket, proof: Proof) -> None:
+    def give(self, session: SessionTicket, verified: VerifiedPeer) -> None:
         """Make the ticket that was sent on an accepted link valid, now that the link's peer is verified."""
         # The memory stays empty, because only the side that dials looks up what it has remembered.
-        self._given.put(session.ticket, self._ticket(session, proof, Memory()))
+        self._given.put(session.ticket, self._ticket(session, verified, Memory()))
 
     def keeper(self, link: QuicLink) -> Callable[[SessionTicket], None] | None:
         """Return the function to which the engine passes the tickets of a link; None if tickets are switched off.
@@ -640,10 +640,10 @@ class EndpointIdentity(Generic[C_co]):
         def keep(session: SessionTicket) -> None:
             if not link.is_client:
                 link.new_ticket = session
-            elif link.proof is not None and link.dial_key is not None:
-                self._obtained.put(link.dial_key, self._ticket(session, link.proof, link.memory))
+            elif link.verified is not None and link.dial_key is not None:
+                self._obtained.put(link.dial_key, self._ticket(session, link.verified, link.memory))
 
         return keep if self._config.resumption else None
 
-    def _ticket(self, session: SessionTicket, proof: Proof, memory: Memory) -> Ticket:
-        return Ticket(session, proof, self._clock() + self._config.ticket_lifetime, memory)
+    def _ticket(self, session: SessionTicket, verified: VerifiedPeer, memory: Memory) -> Ticket:
+        return Ticket(session, verified, self._clock() + self._config.ticket_lifetime, memory)

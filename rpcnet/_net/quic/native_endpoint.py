@@ -6,7 +6,7 @@ events. The engine knows each connection by a number.
 
 These attributes of a link (``link.py``) appear throughout:
 
-* ``engine`` is the link's :class:`NativeConnection`. ``proof`` is None until the peer has been verified.
+* ``engine`` is the link's :class:`NativeConnection`. ``verified`` is None until the peer has been verified.
 * ``closing`` is a close that has not been sent yet, and ``closed`` is set once the link has ended.
 * ``touched`` means that the link has input and waits to be settled, and ``dirty`` that it waits for a flush.
 * ``acked`` means that the count of its unacknowledged bytes may be out of date. ``count`` updates it, and sets
@@ -351,7 +351,7 @@ class NativeEndpoint(QuicEndpoint):
         """Return whether a datagram belongs to a connection whose handshake is still in progress."""
         is_long = data[0] & LONG_BIT and len(data) > ID_OFFSET
         number = self._native.find(id_in_long_header(data) if is_long else data[1 : 1 + CID_BYTES], data)
-        return number is not None and self._by_number[number].proof is None
+        return number is not None and self._by_number[number].verified is None
 
     def _judge(self, incoming: native.Incoming, data: bytes, source: Address, now: float) -> None:
         """Handle the first packet of a connection: admit it, ask the client to prove its address, or refuse it."""
@@ -411,7 +411,7 @@ class NativeEndpoint(QuicEndpoint):
         3. ``_finish`` removes the link, tells its handler, and sets ``link.closed``.
         """
         connection: Any = link.engine  # without a cast, which would be a call for every cycle
-        was_verified = link.proof is not None  # The events below may complete the handshake.
+        was_verified = link.verified is not None  # The events below may complete the handshake.
 
         # Take the events from the engine, and deliver them.
         try:
@@ -460,8 +460,8 @@ class NativeEndpoint(QuicEndpoint):
             connection.lift_allowance()  # The limit on the bytes of a handshake no longer applies.
             if link.closing is None:  # it may have been cancelled just before
                 self._authenticate(link)
-            if link.proof is not None:
-                connection.confirm_tickets(link.proof.expires_at)
+            if link.verified is not None:
+                connection.confirm_tickets(link.verified.expires_at)
         elif isinstance(event, native.StreamsAvailable):
             connection.allows_streams = True
         elif isinstance(event, native.Ticket):
@@ -499,7 +499,7 @@ class NativeEndpoint(QuicEndpoint):
         This fast path needs the lent socket, and a link that is verified, open, and not waiting for a flush.
         """
         connection: Any = link.engine  # as above
-        is_ready = link.proof is not None and link.closing is None and link.closed is None and not link.dirty
+        is_ready = link.verified is not None and link.closing is None and link.closed is None and not link.dirty
         if self._lender is None or not is_ready or connection.ended is not None:
             return False
         try:

@@ -29,7 +29,7 @@ K = TypeVar("K", bound=Hashable)
 
 
 @attrs.frozen
-class Proof:
+class VerifiedPeer:
     """What the certificates of a peer have proved."""
 
     name: str
@@ -51,7 +51,7 @@ class Ticket:
 
     session: SessionTicket = attrs.field(repr=False)
     """The QUIC engine's part: the secret, and the bytes by which the client names the ticket."""
-    proof: Proof
+    verified: VerifiedPeer
     """The peer that the ticket came from, or was given to."""
     expires_at: float
     """The time on the endpoint's clock at which the ticket expires."""
@@ -89,7 +89,7 @@ class TicketStore(Generic[K]):
             wall_now: seconds since 1970.
         """
         ticket = self._tickets.pop(key, None)
-        if ticket is None or now >= ticket.expires_at or wall_now >= ticket.proof.expires_at:
+        if ticket is None or now >= ticket.expires_at or wall_now >= ticket.verified.expires_at:
             return None
         return ticket if ticket.session.is_valid else None
 

@@ -1,7 +1,7 @@
 """Opens a client's tunnel: the WebSocket through which a relay forwards the client's datagrams.
 
 :func:`open_tunnel` takes these steps: a TCP connection, ``CONNECT`` at an HTTP proxy if there is one, TLS for
-``wss://``, the upgrade to WebSocket, and the handshake in which both sides send a *proof* of their credentials
+``wss://``, the upgrade to WebSocket, and the handshake in which both sides send an *authenticator*
 (``proof.py``). The *first hop* is the host that the TCP connection goes to: the proxy, or else the relay.
 
 The rules of this file:
@@ -10,7 +10,7 @@ The rules of this file:
   forwarded port on this machine.
 * Error messages repeat no text from the network, and no password of a proxy. They call the relay "it", because the
   caller puts the relay's address in front of them.
-* A client trusts nothing that a relay says before the relay's proof, and follows no redirect.
+* A client trusts nothing that a relay says before the relay's authenticator, and follows no redirect.
 
 ``HTTPS_PROXY`` is ``http://host:port``, or ``http://user:password@host:port`` with ``/``, ``?`` and ``#``
 percent-encoded. ``NO_PROXY`` lists names, domains (``corp.example``, ``.corp.example`` or ``*.corp.example``), IP
@@ -115,7 +115,8 @@ async def open_tunnel(
             except (OSError, UnicodeError) as error:
                 raise TunnelError(f"TLS has failed, perhaps because it expects ws://: {error}") from None
         await upgrade(tunnel, url)
-        # The handshake: read the relay's challenge, send this side's challenge and proof, and check the relay's proof.
+        # The handshake: read the relay's challenge, send this side's challenge and authenticator, and check the relay's
+        # authenticator.
         key = X25519PrivateKey.generate()
         tunnel.keys = TunnelKeys(key, await tunnel.read_message(), is_client=True)
         tunnel.write_message(challenge_of(key) + tunnel.keys.prove(security, name))

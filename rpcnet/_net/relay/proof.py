@@ -5,17 +5,18 @@ cannot authenticate the client, because an ingress may terminate it. So the tunn
 (Krawczyk, 2003), with the certificates of the cluster::
 
     relay  -> client    the relay's challenge
-    client -> relay     the client's challenge, and the client's proof
-    relay  -> client    the relay's proof
+    client -> relay     the client's challenge, and the client's authenticator
+    relay  -> client    the relay's authenticator
 
 The rules of this file:
 
 * Each side makes a new X25519 key for each tunnel. The public half of that key is its *challenge*.
-* A *proof* is a side's certificates, and a signature of its role, both challenges and these certificates. So a proof is
-  valid for one tunnel in one direction. The signed text starts with a label with which no certificate and no text of
-  TLS starts, so the signature is useless elsewhere.
-* The proofs and all later messages are numbered, and encrypted with keys that are derived from both challenges. So an
-  attacker who passes a proof on between a client and a relay cannot add, change, repeat or read a message.
+* An *authenticator* is a side's certificates, and a signature of its role, both challenges and these certificates. So
+  an authenticator is valid for one tunnel in one direction. The signed text starts with a label with which no
+  certificate and no text of TLS starts, so the signature is useless elsewhere.
+* The authenticators and all later messages are numbered, and encrypted with keys that are derived from both challenges.
+  So an attacker who passes an authenticator on between a client and a relay cannot add, change, repeat or read a
+  message.
 * The client proves first: a relay signs nothing for a stranger, and shows it no certificate.
 """
 
@@ -42,7 +43,7 @@ from .frames import CLOSE_UNAUTHENTICATED, TunnelError, decode_frames, encode_fr
 CHALLENGE_BYTES = 32
 _CLIENT = b"rpcnet relay v1 client\0"
 _RELAY = b"rpcnet relay v1 relay\0"
-# The kinds of the frames in a proof.
+# The kinds of the frames in an authenticator.
 _CERTIFICATE = 16
 _SIGNATURE = 17
 _MAX_CERTIFICATES = 8
@@ -53,7 +54,7 @@ def challenge_of(key: X25519PrivateKey) -> bytes:
 
 
 class TunnelKeys:
-    """Encrypts the messages of one tunnel, and makes and checks its proofs.
+    """Encrypts the messages of one tunnel, and makes and checks its authenticators.
 
     Args:
         key: this side's new key.
@@ -102,7 +103,7 @@ class TunnelKeys:
             raise TunnelError("a message was forged, changed or repeated on its way") from None
 
     def prove(self, security: Security, name: str) -> bytes:
-        """Return this side's proof, encrypted."""
+        """Return this side's authenticator, encrypted."""
         security.refresh(trio.current_time(), time.time())
         credentials = security.issue(name)
         certificates = (credentials.certificate, *credentials.chain)
@@ -111,7 +112,7 @@ class TunnelKeys:
         return self.seal(chain + encode_frame(_SIGNATURE, data=scheme.to_bytes(2) + signature))
 
     def check(self, security: Security, sealed: bytes) -> list[bytes]:
-        """Check the other side's proof, and return its certificates.
+        """Check the other side's authenticator, and return its certificates.
 
         Raises:
             TunnelError: it does not prove credentials of the cluster.

@@ -1,8 +1,8 @@
 """The relay: admits the clients of a cluster over WebSocket, and lends each client a UDP port.
 
-A client that cannot use UDP opens a *tunnel* to the relay. It first sends a *proof* of its credentials (``proof.py``).
-The relay then binds a UDP port for it, and moves datagrams between the tunnel and that port. QUIC runs end to end, so
-the relay cannot read any call::
+A client that cannot use UDP opens a *tunnel* to the relay. It first sends an *authenticator*, which shows its
+credentials (``proof.py``). The relay then binds a UDP port for it, and moves datagrams between the tunnel and that
+port. QUIC runs end to end, so the relay cannot read any call::
 
     client  <== WebSocket ==>  relay  <-- UDP -->  members of the cluster
 
@@ -10,7 +10,7 @@ In a tunnel, a member is identified by its *text*: the ``host:port`` that it adv
 
 The rules of this file:
 
-* Before its proof, a connection has a limit of time and of bytes, and no UDP port. If there are too many such
+* Before its authenticator, a connection has a limit of time and of bytes, and no UDP port. If there are too many such
   connections, the relay finds the address that has the most, and closes its oldest one. So idle connections cannot lock
   clients out.
 * A request with an ``Origin`` header comes from a web page, and is refused: the relay has no pages.
@@ -182,7 +182,7 @@ class Relay:
         self.members = VerifiedMembers()
         self.counters = RelayCounters()
         self.unauthenticated: dict[trio.CancelScope, str] = {}
-        """The cancel scope and IP address (the /64 for IPv6) of each connection before its proof; oldest first."""
+        """The cancel scope and IP address (the /64 for IPv6) of each unauthenticated connection; oldest first."""
         self._clients_by_name = Counter[str]()
         self._log_at = -math.inf
 
@@ -204,7 +204,7 @@ class Relay:
             tunnel.close()
 
     async def _admit(self, tunnel: Tunnel, host: str) -> tuple[str, list[bytes]] | None:
-        """Return the name and the certificates of a client after its proof; None if the connection is refused."""
+        """Return the name and the certificates of an authenticated client; None if the connection is refused."""
         if len(self.unauthenticated) >= self.limits.max_unauthenticated:
             # Make room: close the oldest connection of the address that has the most connections. The dict is in the
             # order of arrival, and `max` returns the first of equal candidates.
@@ -237,14 +237,14 @@ class Relay:
         return None
 
     async def _challenge(self, tunnel: Tunnel, head: bytes) -> list[bytes]:
-        """Open the WebSocket, challenge the client and check its proof; return the client's certificates."""
+        """Open the WebSocket, challenge the client and check its authenticator; return the client's certificates."""
         is_full = self.counters.clients >= self.limits.max_clients
         is_expired = has_expired(self.security, trio.current_time(), time.time())
         tunnel.write(accept_upgrade(head, is_ready=bool(self.members.addresses) and not is_expired, is_full=is_full))
         key = X25519PrivateKey.generate()
         tunnel.write_message(challenge_of(key))
-        # The answer is the client's own public key, followed by its proof. Both sides derive the tunnel's keys from the
-        # two public keys.
+        # The answer is the client's own public key, followed by its authenticator. Both sides derive the tunnel's keys
+        # from the two public keys.
         answer = await tunnel.read_message()
         tunnel.keys = TunnelKeys(key, answer[:CHALLENGE_BYTES], is_client=False)
         return tunnel.keys.check(self.security, answer[CHALLENGE_BYTES:])

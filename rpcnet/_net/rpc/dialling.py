@@ -799,7 +799,7 @@ class Dialler:
 
     def _replace_first(self, first: DialledSession, spare: DialledSession) -> None:
         """Move the callers of a dial to its spare handshake, which has opened."""
-        if first.link.proof is not None:
+        if first.link.verified is not None:
             # The first handshake has verified its peer too, and may already carry calls of the other node. So it is
             # kept, and the spare ends when it has been idle.
             return

@@ -207,8 +207,8 @@ class Session(ABC):
     def far_end(self) -> Address | None:
         """The peer's address if this side has dialled it or has verified the peer; otherwise None."""
         link = self._link
-        # `dial_key` is only set on the side that has dialled, and `proof` once the peer's certificate is verified.
-        if link is None or (link.dial_key is None and link.proof is None):
+        # `dial_key` is only set on the side that has dialled, and `verified` once the peer's certificate is verified.
+        if link is None or (link.dial_key is None and link.verified is None):
             return None
         return link.address
 

@@ -706,8 +706,8 @@ class Dispatcher:
         # The exception becomes the outcome of the task, unless the task gets a second run.
         error = partial(failure.error, results[-1], _machine(node.name))
         outcomes = self._record_outcomes(chunk, node.name, [*results[:-1], error], reply.files)
-        # With `needs_proof`, there is only a warning about the host if a second run succeeds on another host.
-        self._hosts.note_failure(node.name, failure.summary, needs_proof=may_be_fault_of_host)
+        # With `needs_cross_check`, there is only a warning about the host if a second run succeeds on another host.
+        self._hosts.note_failure(node.name, failure.summary, needs_cross_check=may_be_fault_of_host)
         if may_be_fault_of_host and self._may_repeat(chunk) and not group.is_cancelled:
             # The exception is taken out of the outcomes. It is only passed on if no host is left for the second run.
             first_run = FirstRun(node.name, failure.summary, outcomes.pop(task.position), chunk.verdict)

@@ -156,10 +156,10 @@ class UnequalHosts:
         self._uninitialized[host] = boot_id
         self._seen = None
 
-    def note_failure(self, host: str, summary: str, *, needs_proof: bool = False) -> None:
+    def note_failure(self, host: str, summary: str, *, needs_cross_check: bool = False) -> None:
         """Count a failed task.
 
-        ``needs_proof`` is true if the task may get a second run, which shows whether the input or the host was at
+        ``needs_cross_check`` is true if the task may get a second run, which shows whether the input or the host was at
         fault. Such a failure does not make the host a suspect, because a successful second run gives its own warning.
         """
         record = self._records[host]
@@ -168,7 +168,8 @@ class UnequalHosts:
         record.error = summary
         if record.failures == 1:
             record.failing_since = record.failed_at
-        if not needs_proof and record.failures >= (_NAMED_AFTER_IF_TRUSTED if record.is_trusted else _NAMED_AFTER):
+        named_after = _NAMED_AFTER_IF_TRUSTED if record.is_trusted else _NAMED_AFTER
+        if not needs_cross_check and record.failures >= named_after:
             self._suspects.add(host)
 
     def note_result(self, host: str, task: Task) -> None:

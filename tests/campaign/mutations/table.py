@@ -422,7 +422,7 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="blame without proof",
         file="rpcnet/_core/balancing/places.py",
-        text="place.hangs or not run.lacks_proof",
+        text="place.hangs or not run.lacks_cross_check",
         replacement="True",
         why="corrupt inputs idle healthy machines",
         workload="places",

@@ -110,7 +110,7 @@ def test_a_place_that_hangs_gets_one_trial_however_long_that_takes(farm):
     assert farm.retry("bcd") == "bcd"
 
 
-def test_a_place_whose_jobs_are_repeated_only_pauses_with_proof(farm):
+def test_a_place_whose_jobs_are_repeated_only_pauses_with_cross_check(farm):
     farm.fail("aa", 0, seconds=20)
     farm.places.repeats(Failure("a", 0))
     assert farm.usable(20) == "abcd"
@@ -121,7 +121,7 @@ def test_a_place_whose_jobs_are_repeated_only_pauses_with_proof(farm):
     assert farm.usable(33) == "abcd"
 
 
-def test_an_earlier_run_of_failures_neither_gives_nor_needs_proof(farm):
+def test_an_earlier_run_of_failures_neither_gives_nor_needs_cross_check(farm):
     farm.fail("a", 0)
     farm.succeed("a", 1)
     farm.fail("aa", 2, seconds=20)
@@ -198,7 +198,7 @@ def test_a_process_may_fail_as_often_as_one_that_has_recovered(pool):
     assert pool.usable(14) == "bcd"
 
 
-def test_at_most_half_of_the_processes_pause_without_proof(pool):
+def test_at_most_half_of_the_processes_pause_without_cross_check(pool):
     pool.succeed("b", -1)
     pool.fail("aabbcc", 0, seconds=10)
     assert pool.usable(10) == "bd"
@@ -282,7 +282,7 @@ def test_only_a_result_shows_that_a_place_works_again(farm):
     assert list(filter(farm.places.works, ALL)) == ["a", "d"]
 
 
-def test_a_place_is_broken_while_it_pauses_or_from_the_proof_until_it_works(farm):
+def test_a_place_is_broken_while_it_pauses_or_from_the_cross_check_until_it_works(farm):
     farm.fail_one_job("a", 0, then_succeed_on="d")
     farm.fail("bbc", 0)
     farm.usable(2)
@@ -440,7 +440,7 @@ def fail_first_attempts(farm, name, count, begun, seconds=0.01):
 
 
 @pytest.mark.parametrize(("failures", "other_begun", "places"), [(20, 0, "abcd"), (3, 0, "bcd"), (20, 4, "bcd")])
-def test_many_quick_failures_are_a_proof_if_long_jobs_prevent_another(farm, failures, other_begun, places):
+def test_many_quick_failures_are_a_cross_check_if_long_jobs_prevent_another(farm, failures, other_begun, places):
     fail_first_attempts(farm, "a", failures, 1)
     for now, expected in (5, "bcd"), (7, places):
         farm.usable(now, **dict.fromkeys("bcd", other_begun))

@@ -15,7 +15,7 @@ from aioquic.quic.connection import MAX_EARLY_DATA
 from _pki import GOSSIP_KEY, Files, root
 from rpcnet._net.quic.endpoint import CloseKind, QuicEndpoint, QuicLink
 from rpcnet._net.quic.link import EndpointIdentity
-from rpcnet._net.quic.tickets import Proof, Ticket, TicketStore
+from rpcnet._net.quic.tickets import Ticket, TicketStore, VerifiedPeer
 from rpcnet._net.security.certificates import parse_certificate
 from rpcnet.config import RpcConfig
 
@@ -131,7 +131,7 @@ def test_a_rejected_client_gets_no_valid_ticket() -> None:
     link, recorder = pair.dial(expected_name="c")
     pair.run(0.05)
     assert recorder.closed is not None
-    assert link.proof is None
+    assert link.verified is None
     _, recorder = pair.dial(expected_name="c")
     pair.run(0.05)
     assert recorder.closed is not None
@@ -359,7 +359,7 @@ def ticket(name: str, expires_at: float = 100.0, proved_until: float = 100.0) ->
         ticket=name.encode(),
         max_early_data_size=MAX_EARLY_DATA,
     )
-    return Ticket(session, Proof(name, proved_until), expires_at)
+    return Ticket(session, VerifiedPeer(name, proved_until), expires_at)
 
 
 def test_the_ticket_store_keeps_the_newest_and_returns_each_once() -> None:
@@ -370,7 +370,7 @@ def test_the_ticket_store_keeps_the_newest_and_returns_each_once() -> None:
     assert store.take("b", 0.0, 0.0) is None
     taken = store.take("a", 0.0, 0.0)
     assert taken is not None
-    assert taken.proof.name == "a"
+    assert taken.verified.name == "a"
     assert store.take("a", 0.0, 0.0) is None
     store.clear()
     assert store.take("c", 0.0, 0.0) is None

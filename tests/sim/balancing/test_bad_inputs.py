@@ -138,7 +138,7 @@ def test_a_broken_node_does_not_start_the_timeouts_of_a_whole_batch():
 @pytest.mark.slow
 def test_the_slots_of_a_broken_node_do_not_count_under_a_timeout():
     outcomes = Site(12, 1, spared=1).play([(3, True)] * 50, outage=1000, call_timeout=18)
-    assert all(isinstance(each, float) for each in outcomes[16:])  # the first ones were taken before the proof
+    assert all(isinstance(each, float) for each in outcomes[16:])  # the first ones were taken before the cross-check
 
 
 @pytest.mark.slow
@@ -201,7 +201,7 @@ def test_no_job_misses_its_deadline_because_a_healthy_node_pauses(is_length_know
 
 @pytest.mark.slow
 @pytest.mark.parametrize("invalid", [0, 6])
-def test_a_node_that_has_failed_the_whole_batch_does_not_wait_for_a_proof_behind_a_long_job(invalid):
+def test_a_node_that_has_failed_the_whole_batch_does_not_wait_for_a_cross_check_behind_a_long_job(invalid):
     async def scenario(cluster):
         async with site.stub(cluster) as stub, trio.open_nursery() as nursery:
             await stub.fit((-1, 1, True))

@@ -12,7 +12,7 @@ A link is *dialled* if this side has opened it (``_connect``), and *accepted* ot
 tell its state:
 
 * ``claim`` is an accepted link's share of the limits on connections; None for a dialled link.
-* ``proof`` is set when the peer's certificate has been verified, which ends the handshake.
+* ``verified`` is set when the peer's certificate has been verified, which ends the handshake.
 * ``carries_data`` is true from then until the link is closed. With *early data* (0-RTT), which a client with a session
   ticket sends during the handshake, it is true sooner.
 * ``closing`` is set when this side has decided to close, and ``closed`` when the link has ended.
@@ -117,7 +117,8 @@ class AioquicEndpoint(QuicEndpoint):
         """
         is_long = data[0] & LONG_BIT and len(data) > ID_OFFSET
         link = self._routes.get(id_in_long_header(data) if is_long else data[1 : 1 + CID_BYTES])
-        if link is None or link.proof is not None or link.closed is not None:  # With `proof`, the handshake is over.
+        # With `verified`, the handshake is over.
+        if link is None or link.verified is not None or link.closed is not None:
             return False
         return link.claim is None or self._admission.has_room(link.claim, data)  # Only accepted links have a claim.
 
@@ -128,7 +129,7 @@ class AioquicEndpoint(QuicEndpoint):
             self._repeat_close(link)  # The peer still sends, so it may have missed the close.
             return
         # Until its peer is verified, an accepted link may only receive a limited number of bytes.
-        if link.proof is None and link.claim is not None and not self._admission.take(link.claim, data):
+        if link.verified is None and link.claim is not None and not self._admission.take(link.claim, data):
             self._count.refused += 1
             return
         self._count.datagrams += 1
