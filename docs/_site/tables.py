@@ -41,7 +41,8 @@ def _sources() -> list[str]:
 def _docstrings(cls: type) -> dict[str, str]:
     """Return the first paragraph of each field's docstring, as Markdown."""
     # The ``__module__`` of a public class is the package, so ``inspect`` does not find its file.
-    [source] = [text for text in _sources() if f"\nclass {cls.__name__}:" in text]
+    definition = re.compile(rf"\nclass {cls.__name__}[:(]")
+    [source] = [text for text in _sources() if definition.search(text)]
     tree = ast.parse(source)
     body = next(node.body for node in tree.body if isinstance(node, ast.ClassDef) and node.name == cls.__name__)
     found = {}
