@@ -219,8 +219,9 @@ def read_file(
 ) -> AsyncIterator[bytes]:
     """Read a file as a stream of bytes, to pass it to a call or return it from a handler.
 
-    A file that has only grown, such as a log, is sent up to its end. To tell these cases apart, the sender reads the
-    file a second time if it has changed during the transfer, or in the two seconds before.
+    If the file is overwritten or truncated while it is sent, the stream ends with :class:`DataLoss`. A file that has
+    only grown, such as a log, is sent up to its end. To tell these cases apart, the sender reads the file a second time
+    if it has changed during the transfer, or in the two seconds before.
 
     Blocks have just under 1 MiB. If you lower ``max_message_bytes`` below that, send your own blocks from a generator.
     To send a file by lines, pass ``(line for line in file)``.

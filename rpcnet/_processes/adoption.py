@@ -11,8 +11,8 @@ The rules of this file:
 * Only known processes and process groups are reaped, because the program may be waiting for the exit code of any other
   child.
 
-If any other descendant of the script loses its parent in that moment, it becomes the script's child too, and
-``os.wait()`` sees it. rpcnet reaps such orphans if they are in the process group of a worker. Two kinds of orphans
+If any other descendant of a script loses its parent while the script is a subreaper, it becomes the script's child too,
+and ``os.wait()`` sees it. rpcnet reaps such orphans if they are in the process group of a worker. Two kinds of orphans
 remain as zombies until the script ends:
 
 * background commands of the script itself, as from ``os.system("command &")``;
