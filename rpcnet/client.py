@@ -22,7 +22,7 @@ from ._clients.all_workers import call_each, check_choice_was_not_needed, node_c
 from ._clients.argument_copies import copied_arguments, sends_arguments
 from ._clients.by_name import MethodsByName
 from ._clients.cluster_caller import ClusterCaller
-from ._clients.demand import UnseenDemand
+from ._clients.jobs.demand import UnseenDemand
 from ._clients.middleware import ClientCall
 from ._clients.nursery import ClusterNursery, open_cluster_nursery
 from ._clients.prewarming import ConnectionPrewarmer, WarmBlock
@@ -42,7 +42,7 @@ from ._net.endpoint import Endpoint
 from ._tasks.channels.subscriptions import EventStream, Listeners
 from ._util.blocks import Block
 from ._util.checks import policy_or_none
-from ._util.threads import check_run
+from ._util.concurrency.threads import check_run
 from .config import RpcConfig
 from .errors import NoWorkers, RpcNetError
 from .events import ClusterEvent, NodeInfo

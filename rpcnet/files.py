@@ -39,9 +39,9 @@ from typing import IO, cast
 
 import trio
 
-from ._util import file_system
 from ._util.blocks import StreamClosed
-from ._util.threads import run_in_thread
+from ._util.concurrency.threads import run_in_thread
+from ._util.system import file_system
 from .errors import Aborted, DataLoss, FailedPrecondition, InvalidArgument, OutOfRange, ResourceExhausted
 
 __all__ = ["BLOCK_BYTES", "FileBlocks", "blocks_of", "opened_file", "partial_size", "read_file", "save_file"]

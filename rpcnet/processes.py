@@ -20,7 +20,7 @@ from ._services.scripts import MAIN, Script, lost_roots, name_of_class, running_
 from ._util.by_fields import ByFields
 from ._util.checks import is_number, is_whole_number
 from ._util.hidden import Hidden, hides_variables
-from ._util.processors import usable_processors
+from ._util.system.processors import usable_processors
 from .errors import ConfigError
 
 if TYPE_CHECKING:

@@ -98,7 +98,7 @@ INSPECTING_FILES = {
     "rpcnet/_clients/stubs.py": "copies a function of rpcnet itself",
     "rpcnet/_handlers/processes/logs.py": "makes frames for the traceback of a worker process",
     "rpcnet/_core/codec/ownership.py": "finds the owners of a buffer",
-    "rpcnet/_handlers/value_collector.py": "saves the garbage collection for a value without cycles",
+    "rpcnet/_handlers/loaded/value_collector.py": "saves the garbage collection for a value without cycles",
     "rpcnet/_util/tracebacks.py": "frees the variables behind an error",
     "rpcnet/_handlers/call_stacks.py": "shows where calls wait",
     "rpcnet/ext/futures/_warnings/watches.py": "warns of a global that each task loads again",

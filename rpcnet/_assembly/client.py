@@ -35,7 +35,7 @@ import msgspec
 import trio
 
 from rpcnet._builtin.cluster_follower import ClusterFollower
-from rpcnet._clients.demand import UnseenDemand
+from rpcnet._clients.jobs.demand import UnseenDemand
 from rpcnet._clients.middleware import ClientCall
 from rpcnet._clients.one_peer import OnePeer, OnePeerCaller
 from rpcnet._clients.registries import NodeRegistry

@@ -38,7 +38,7 @@ from rpcnet._core.handover.messages import Drain, Holder, Key, Member, Message, 
 from rpcnet._handlers.abandoning import CLEANUP_TIMEOUT
 from rpcnet._net.environment import is_simulated
 from rpcnet._processes import process_socket
-from rpcnet._processes.handover_link import lease_clock, write_order
+from rpcnet._processes.keys.handover_link import lease_clock, write_order
 from rpcnet._services.loaded import LoadedStatistics
 from rpcnet._util.lost_work import note_lost_work
 from rpcnet.client import ClientOwner, ClusterClient
@@ -47,7 +47,7 @@ from rpcnet.events import NodeEvent, NodeState, WritableChanged
 
 if TYPE_CHECKING:
     from rpcnet._core.registry.snapshots import RegistrySnapshot
-    from rpcnet._handlers.exclusive_values import ExclusiveCache
+    from rpcnet._handlers.loaded.exclusive_values import ExclusiveCache
     from rpcnet._processes.process import WorkerProcess
     from rpcnet._tasks.channels.subscriptions import SubscriptionHub
 

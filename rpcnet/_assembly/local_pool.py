@@ -21,8 +21,8 @@ import attrs
 
 from rpcnet._services.application import check_not_importing
 from rpcnet._services.layout import Layout
-from rpcnet._util.processors import usable_processors
-from rpcnet._util.threads import current_turn
+from rpcnet._util.concurrency.threads import current_turn
+from rpcnet._util.system.processors import usable_processors
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError
 from rpcnet.processes import ProcessPool

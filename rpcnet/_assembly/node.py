@@ -57,7 +57,7 @@ from rpcnet._builtin.broadcaster import Broadcaster
 from rpcnet._builtin.cluster import ClusterService
 from rpcnet._builtin.followers import Followers
 from rpcnet._builtin.keys import ClusterKeys, KeyHost, KeysService
-from rpcnet._clients.demand import UnseenDemand
+from rpcnet._clients.jobs.demand import UnseenDemand
 from rpcnet._clients.middleware import ClientCall
 from rpcnet._core.balancing.failing import FAILING_TAG
 from rpcnet._core.balancing.load_estimator import NO_REPORTS, ReportedLoads

@@ -70,11 +70,11 @@ from rpcnet._services.application import (
 )
 from rpcnet._services.inheritance import Inheritance, is_rpcnet_command
 from rpcnet._util.default_log import start_default_log
-from rpcnet._util.fork_signals import handle_except_in_forks
 from rpcnet._util.hidden import Hidden
 from rpcnet._util.logs import configure_logs
 from rpcnet._util.lost_work import watch_lost_work
-from rpcnet._util.terminal import detach_closed_terminal
+from rpcnet._util.system.fork_signals import handle_except_in_forks
+from rpcnet._util.system.terminal import detach_closed_terminal
 from rpcnet._util.trio_internals import keep_forever
 from rpcnet.errors import ConfigError
 

@@ -77,10 +77,10 @@ from rpcnet._tasks.rpc_server import RpcServerTask
 from rpcnet._tasks.supervisor import NodeTask, Supervisor
 from rpcnet._util.app_context import AppContext, app_context
 from rpcnet._util.checks import checked
+from rpcnet._util.concurrency.threads import check_run, enter_run
 from rpcnet._util.context import own_node
 from rpcnet._util.logs import configure_logs
 from rpcnet._util.randomness import child
-from rpcnet._util.threads import check_run, enter_run
 from rpcnet.call import CallHost, ServerCall
 from rpcnet.config import NodeConfig, RpcConfig
 from rpcnet.errors import ConfigError, FailedPrecondition

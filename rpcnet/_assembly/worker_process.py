@@ -60,10 +60,10 @@ from rpcnet._services.application import Arguments, import_middleware, make_serv
 from rpcnet._services.code import code_of, stamps
 from rpcnet._services.loaded import exclusive_methods_of
 from rpcnet._util.app_context import AppContext, app_context
+from rpcnet._util.concurrency.threads import enter_run
 from rpcnet._util.context import logged_as, own_node
 from rpcnet._util.hidden import Hidden
 from rpcnet._util.log_text import trace_id_of
-from rpcnet._util.threads import enter_run
 from rpcnet.call import CallHost, Peer, ServerCall
 from rpcnet.client import ClientHost, ClusterClient
 from rpcnet.config import HIGHEST_MESSAGE_BYTES, RpcConfig
@@ -74,7 +74,7 @@ from .client import ClientAssembly
 from .common import check_seeds
 
 if TYPE_CHECKING:
-    from rpcnet._processes.handover_link import NodeLink
+    from rpcnet._processes.keys.handover_link import NodeLink
 
 _OF_THE_CLIENT = ("stub", "open_nursery", "workers", "registry", "events")
 """The attributes of a node that :class:`ParentNode` takes from the client of the worker process."""
@@ -257,7 +257,7 @@ class WorkerProcessAssembly:
             return
         if not settings.get("hands_keys_over"):
             raise ConfigError(f"{', '.join(caches)}: exclusive=True needs a node of this release; restart the node")
-        from rpcnet._processes.handover_link import NodeLink  # noqa: PLC0415 - most programs have no exclusive values
+        from rpcnet._processes.keys.handover_link import NodeLink  # noqa: PLC0415 - most programs have no exclusive values
 
         self._link = NodeLink(self._socket, self._table.loaded)
 

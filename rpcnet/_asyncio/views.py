@@ -40,8 +40,8 @@ import msgspec
 import trio
 
 from rpcnet._net.rpc.stream_values import CHUNK, ReceivedValues
+from rpcnet._util.concurrency.threads import in_asyncio_task
 from rpcnet._util.context import COPY_ARGUMENTS, AnyStub, CallableFromAsyncio, current_bridge
-from rpcnet._util.threads import in_asyncio_task
 from rpcnet.files import FileBlocks
 
 from .bridge import AsyncioBridge

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable
 
 import trio
 
-from rpcnet._clients.demand import UnseenDemand
+from rpcnet._clients.jobs.demand import UnseenDemand
 from rpcnet._core.balancing.load_estimator import ReportedLoads
 from rpcnet._core.common_signals import LoadReported
 from rpcnet._core.registry.following import ClusterReport, LoadEntry, NodeEntry, ReportKind, full_report, load_reports

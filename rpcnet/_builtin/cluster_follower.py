@@ -40,7 +40,7 @@ import attrs
 import trio
 from trio.lowlevel import enable_ki_protection
 
-from rpcnet._clients.demand import REPORT_INTERVAL, UnseenDemand
+from rpcnet._clients.jobs.demand import REPORT_INTERVAL, UnseenDemand
 from rpcnet._clients.one_peer import OnePeer, OnePeerCaller
 from rpcnet._clients.stubs import Stubs
 from rpcnet._core.balancing.load_estimator import NO_REPORTS, ReportedLoads

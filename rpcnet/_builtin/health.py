@@ -14,7 +14,7 @@ import trio
 from rpcnet._core.builtin_contracts import Health, HealthStatus
 from rpcnet._core.registry.readiness import ALL_SERVICES
 from rpcnet._net.security.health_datagrams import HealthFlags
-from rpcnet._util.threads import check_thread
+from rpcnet._util.concurrency.threads import check_thread
 from rpcnet.errors import ConfigError, NotFound
 from rpcnet.service import rpc
 

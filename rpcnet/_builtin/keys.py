@@ -44,8 +44,8 @@ from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.key_exchange import KeyExchange
 from rpcnet._util.by_fields import ByFields
 from rpcnet._util.checks import is_number
+from rpcnet._util.concurrency.threads import check_run
 from rpcnet._util.hidden import hides_variables
-from rpcnet._util.threads import check_run
 from rpcnet.errors import Aborted, ConfigError, DeadlineExceeded, FailedPrecondition, RpcNetError, SecurityError
 from rpcnet.events import NodeInfo
 

@@ -21,7 +21,7 @@ from rpcnet._core.schemas.contracts import contract_of
 from rpcnet._json.styles import Style
 from rpcnet._services.code import Code
 from rpcnet._services.sizes import is_small
-from rpcnet._util.threads import run_in_thread
+from rpcnet._util.concurrency.threads import run_in_thread
 from rpcnet.errors import NotFound
 from rpcnet.service import ServiceDefinition
 

@@ -60,7 +60,7 @@ from rpcnet.service import Shape
 
 from .attempt import Attempt, AttemptStage
 from .caller import Caller
-from .dial_order import DialOrder
+from .jobs.dial_order import DialOrder
 from .targets import Request, Target, status_of
 from .watch import Watch
 

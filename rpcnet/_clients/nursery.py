@@ -33,7 +33,7 @@ import trio
 from rpcnet._net.rpc.cancelled_calls import Cleanup
 from rpcnet._util.blocks import Block
 from rpcnet._util.checks import check_whole, is_number
-from rpcnet._util.threads import check_run, check_thread
+from rpcnet._util.concurrency.threads import check_run, check_thread
 from rpcnet._util.tracebacks import clear_own_frames
 from rpcnet.errors import ConfigError
 from rpcnet.selectors import Selector

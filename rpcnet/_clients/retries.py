@@ -11,7 +11,7 @@ The rules of this file:
 
   * ``Incompatible``: the peer has an incompatible version of the method; see ``contracts.py``.
   * ``KeyAnnounced``: the peer says that the method is routed by a key; see ``keys.py``.
-  * ``Returned``: the peer is full; see ``waiting.py``.
+  * ``Returned``: the peer is full; see ``jobs/waiting.py``.
 
 * A streaming call is retried until a server has accepted it. Its iterator of requests is not read before that.
 * An error names every node on its path. An error that the service declares is raised as its own class.

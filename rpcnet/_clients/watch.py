@@ -69,7 +69,7 @@ from rpcnet.events import NodeInfo
 from rpcnet.service import Shape
 
 from .attempt import Attempt
-from .job_places import JobPlaces, place_of
+from .jobs.job_places import JobPlaces, place_of
 from .silence import TICK, Silence
 from .targets import Request, Target
 
@@ -352,7 +352,7 @@ class Watch:
         """Judge an attempt whose verdict was held back until its result had been read, as if it had ended just now.
 
         The attempt is put back into ``running``, because :meth:`end` would otherwise take it for an attempt that has
-        been judged already. ``verdicts.py`` has cleared ``hold_verdict``, so the verdict is not held back again.
+        been judged already. ``jobs/verdicts.py`` has cleared ``hold_verdict``, so the verdict is not held back again.
         """
         self._method(attempt.target).running[attempt] = node
         self.end(attempt, node, error)

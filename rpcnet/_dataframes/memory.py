@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from rpcnet._util.mappings import file_of, side_by_side
+from rpcnet._util.system.mappings import file_of, side_by_side
 
 _MOST_KEPT = 8
 """A column may keep a message alive that is at most this many times as large as the column."""

@@ -37,7 +37,7 @@ from rpcnet._net.rpc.codec_threads import decode_in_thread
 from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._types.annotations import parts
 from rpcnet._types.forms import Form
-from rpcnet._util.home_thread import HomeThread
+from rpcnet._util.concurrency.home_thread import HomeThread
 from rpcnet.errors import StatusError
 from rpcnet.service import definition_of
 

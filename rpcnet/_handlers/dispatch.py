@@ -69,8 +69,8 @@ from rpcnet._net.environment import clean_context
 from rpcnet._net.host_loop import host_loop
 from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._util.app_context import copier_of
+from rpcnet._util.concurrency.threads import current_serving_run
 from rpcnet._util.context import call_maker, serving_run
-from rpcnet._util.threads import current_serving_run
 from rpcnet.config import RpcConfig
 
 from .abandoning import end_tasks

@@ -32,9 +32,9 @@ from trio.lowlevel import current_task, enable_ki_protection
 from rpcnet._middleware.middleware import sole_error
 from rpcnet._services.plain_lifetime import lifetime_of
 from rpcnet._util.app_context import note_app_context
+from rpcnet._util.concurrency.threads import current_serving_run
 from rpcnet._util.context import is_exiting, serving_run
 from rpcnet._util.lost_work import note_lost_work
-from rpcnet._util.threads import current_serving_run
 from rpcnet.service import definition_of
 
 from .abandoning import end_tasks

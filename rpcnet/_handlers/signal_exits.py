@@ -26,9 +26,9 @@ from types import FrameType
 import trio
 
 from rpcnet._net.callback_loop import in_real_task
+from rpcnet._util.concurrency.threads import in_asyncio_task
 from rpcnet._util.context import served_call
-from rpcnet._util.fork_signals import has_own_handler
-from rpcnet._util.threads import in_asyncio_task
+from rpcnet._util.system.fork_signals import has_own_handler
 
 _Handler = Callable[[int, FrameType | None], object]
 _OWN_PACKAGES = ("rpcnet", "trio", "asyncio", "uvloop", "_signal")

@@ -48,8 +48,8 @@ from rpcnet._assembly.client import ClientAssembly
 from rpcnet._assembly.lifetime import serving
 from rpcnet._assembly.local_pool import LocalPool
 from rpcnet._builtin.cluster import Cluster
-from rpcnet._clients import waiting
-from rpcnet._clients.demand import UnseenDemand
+from rpcnet._clients.jobs import waiting
+from rpcnet._clients.jobs.demand import UnseenDemand
 from rpcnet._clients.one_peer import OnePeer, OnePeerCaller
 from rpcnet._clients.registries import NodeRegistry
 from rpcnet._clients.stubs import Stubs

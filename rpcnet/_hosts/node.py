@@ -37,7 +37,7 @@ import trio
 from rpcnet._net.security.identity import import_security
 from rpcnet._services.layout import Layout
 from rpcnet._util.default_log import set_default_log, standard_error_handler, start_default_log
-from rpcnet._util.processors import usable_processors
+from rpcnet._util.system.processors import usable_processors
 from rpcnet.config import NodeConfig
 from rpcnet.errors import RpcNetError
 from rpcnet.processes import MAX_WORKERS

@@ -42,7 +42,7 @@ import trio
 from outcome import Error, Outcome
 from trio.lowlevel import Abort, enable_ki_protection
 
-from rpcnet._util.threads import set_run_soon
+from rpcnet._util.concurrency.threads import set_run_soon
 from rpcnet._util.trio_internals import SteppedGuest
 
 from .host_loop import host_loop

@@ -13,8 +13,8 @@ import trio
 
 from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._util.app_context import app_context
+from rpcnet._util.concurrency.threads import set_thread_runner
 from rpcnet._util.context import logged_as, own_node
-from rpcnet._util.threads import set_thread_runner
 
 from .ports import Environment
 

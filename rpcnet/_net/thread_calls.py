@@ -29,7 +29,7 @@ from typing import Protocol
 import trio
 from outcome import Error
 
-from rpcnet._util.threads import set_run_soon
+from rpcnet._util.concurrency.threads import set_run_soon
 
 
 class Wakeup(Protocol):

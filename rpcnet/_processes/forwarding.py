@@ -29,7 +29,7 @@ import trio
 
 from rpcnet._handlers.capture import Capture, Captured, EncodedResult, Encoding
 from rpcnet._handlers.handlers import Invoke, Offload, Owner
-from rpcnet._handlers.method_slots import Usage
+from rpcnet._handlers.jobs.method_slots import Usage
 from rpcnet._handlers.timeouts import HandlerTimeouts
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.incoming_call import IncomingCall

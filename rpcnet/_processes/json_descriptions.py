@@ -25,7 +25,7 @@ import trio
 from rpcnet._core.schemas.contracts import contract_of
 from rpcnet._json.describing import describe_json
 from rpcnet._json.styles import Style
-from rpcnet._util.threads import run_in_thread
+from rpcnet._util.concurrency.threads import run_in_thread
 from rpcnet.errors import Internal, Unavailable
 from rpcnet.service import ServiceDefinition
 

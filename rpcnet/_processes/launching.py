@@ -32,7 +32,7 @@ import attrs
 import trio
 
 from rpcnet._middleware.instruments import auto_instrumentation_path
-from rpcnet._util.processors import usable_processors
+from rpcnet._util.system.processors import usable_processors
 from rpcnet.errors import ConfigError
 
 from . import forking, journals, open_files

@@ -5,7 +5,7 @@ The frames are those of the wire protocol (``_core/calls/framing.py``). Each has
 
 * A call has the number of its method in ``a``, and its body is a :class:`CallHeader` followed by the arguments. If the
   call is routed by a key, the upper half of ``b`` is the hash of the key. The lower half is then the key's threshold
-  for *spilling over*: for going to another process because its own process has too many calls (``placement.py``).
+  for *spilling over*: for going to another process because its own process has too many calls (``keys/placement.py``).
 * A result has the run time of its handler in ``b``.
 * A STATE frame is a message about the process itself. Its ``a`` is a :class:`Message`, and its body is the argument.
 
@@ -101,7 +101,7 @@ class Message(enum.IntEnum):
     ROOM = 12
     """To the node, if it can move keys: for how many seconds each ``@loaded`` method's cache has had room, or None."""
     THRASHING = 13
-    """To the node, if it can move keys: a ``@loaded`` value keeps being evicted (``placement.py``).
+    """To the node, if it can move keys: a ``@loaded`` value keeps being evicted (``keys/placement.py``).
 
     The argument is the method, the hash of the value's key, and the seconds between two loads.
     """
@@ -116,7 +116,7 @@ class Message(enum.IntEnum):
     VERSION = 21
     """To the node, before anything else: the ``SOCKET_VERSION`` of the worker process."""
     HANDOVER = 22
-    """In both directions, about the keys of exclusive values (``handover_link.py``); only if ``START`` allows it."""
+    """In both directions, about exclusive values (``keys/handover_link.py``); only if ``START`` allows it."""
 
 
 class CallHeader(NamedTuple):

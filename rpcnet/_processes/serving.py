@@ -10,7 +10,7 @@ A node receives calls, and passes them on to its worker processes over a socket;
 
 The process also reports its counters to the node at intervals. They include the state of its caches of ``@loaded``
 values. If one process keeps evicting a value (*thrashing*) while another has room, the node *moves the key* of that
-value: it sends the calls with that key to the other process from then on (``placement.py``).
+value: it sends the calls with that key to the other process from then on (``keys/placement.py``).
 
 The rules of this file:
 
@@ -43,7 +43,7 @@ from rpcnet._handlers.call_listing import LocalCalls
 from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.handlers import Handler
-from rpcnet._handlers.loaded_entries import Entry
+from rpcnet._handlers.loaded.loaded_entries import Entry
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.host_loop import host_loop
@@ -59,8 +59,8 @@ from . import journals
 from .claims import ClaimHolder
 from .counters import ClientCounts
 from .inspection import answering_in_thread
+from .keys.placement import movable_buckets
 from .passed_parts import PassedParts
-from .placement import movable_buckets
 from .process_socket import RUN_TIME_UNIT, CallHeader, Message, ProcessSocket, message_of
 from .socket_reader import SocketReader
 from .wear import Wear
@@ -314,7 +314,7 @@ class ProcessServer:
     def _send_counters(self) -> None:
         """Send ``Message.COUNTERS`` if necessary, and ``Message.ROOM`` if the node wants to know of free cache space.
 
-        The node uses the free space to move keys between processes (``placement.py``).
+        The node uses the free space to move keys between processes (``keys/placement.py``).
         """
         batchers = self._table.batchers
         batches = {name: attrs.asdict(batcher.statistics()) for name, batcher in batchers.items()}
@@ -343,7 +343,7 @@ class ProcessServer:
             self._socket.tell(Message.ROOM, {cache.name: cache.room_seconds() for cache in self._table.loaded.caches})
 
     def _report_thrashing(self, entry: Entry, interval: float) -> None:
-        """Tell the node that a loaded value keeps being evicted; see ``placement.py``."""
+        """Tell the node that a loaded value keeps being evicted; see ``keys/placement.py``."""
         for key_bucket in movable_buckets(entry):
             self._socket.tell(Message.THRASHING, (entry.cache.name, key_bucket, interval))
 
@@ -422,7 +422,7 @@ class ProcessServer:
         # The upper half of `b` is the hash of the key by which the call was routed. The lower half says how crowded a
         # process must be for the call to *spill over* to another process.
         spill_over = frame.b & 0xFFFF
-        # `placement.py` needs the affinity to move the key. A key that must never leave its process gets none.
+        # `keys/placement.py` needs the affinity to move the key. A key that must never leave its process gets none.
         if spill_over != NEVER:
             call.affinity = (frame.b >> 16, spill_over)
         if references:

@@ -31,9 +31,9 @@ Choosing a process:
 
 * A call goes to the process with the fewest calls. A stalled process gets no more calls, and its waiting calls go to
   other processes.
-* A job waits in the node until a process has room for it (``takers.py``, ``jobs.py``). If ``max_running_handlers`` is
-  at most the number of processes, every call waits for a process that has no other call.
-* A call with a key goes to the key's owner (``pool_keys.py``), and waits out a short stall there. If the key is
+* A job waits in the node until a process has room for it (``jobs/takers.py``, ``jobs/pool_jobs.py``). If
+  ``max_running_handlers`` is at most the number of processes, every call waits for a process that has no other call.
+* A call with a key goes to the key's owner (``keys/pool_keys.py``), and waits out a short stall there. If the key is
   *strict*, so that it never spills over, the call also waits for a frozen owner, here in the node.
 * A frozen process does not count as ready, except for a service with strict keys. If no other process can take its
   waiting calls and another node is ready, these calls go back to their callers.
@@ -77,7 +77,7 @@ from trio.lowlevel import ParkingLot, enable_ki_protection
 
 from rpcnet._core.balancing.ejections import KEYS_STAY
 from rpcnet._handlers.abandoning import CLEANUP_TIMEOUT
-from rpcnet._handlers.method_slots import Usage
+from rpcnet._handlers.jobs.method_slots import Usage
 from rpcnet._handlers.processes.app_metrics import Family
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT
 from rpcnet._net.rpc.incoming_call import IncomingCall
@@ -94,17 +94,17 @@ from . import reaper
 from .app_metrics import COLLECT_TIMEOUT, Part, merged
 from .counters import Batches, ClientCounts, Loaded, total_batches, total_client, total_loaded
 from .described import Described, changes, use_descriptions
-from .jobs import PoolJobs, Retry
+from .jobs.pool_jobs import PoolJobs, Retry
+from .jobs.takers import PoolTakers
 from .json_descriptions import JsonDescriptions
+from .keys.pool_keys import PoolKeys
 from .launching import Launcher, spawn
 from .logs import log_levels
-from .pool_keys import PoolKeys
 from .pool_seat import Seat
 from .process import KeeperOfProcesses, Route, SentCall, State, StopLimits, WorkerProcess, why_not_started
 from .process_socket import Message
 from .random_states import RandomStates
 from .socket_reader import SocketReader
-from .takers import PoolTakers
 
 log = logging.getLogger("rpcnet.node")
 _CHECK_INTERVAL = 0.05

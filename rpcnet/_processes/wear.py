@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from rpcnet._handlers.loaded_entries import Entry
+from rpcnet._handlers.loaded.loaded_entries import Entry
 
 log = logging.getLogger("rpcnet.node")
 _MIB = 1 << 20

@@ -20,7 +20,7 @@ from collections.abc import AsyncIterable, Callable, Iterator
 from typing import Any
 
 from rpcnet._services.direct import answers_with_stream
-from rpcnet._util.threads import in_asyncio_task, run_in_thread
+from rpcnet._util.concurrency.threads import in_asyncio_task, run_in_thread
 
 _MAX_DECORATORS = 4
 """How many decorators without ``functools.wraps`` are searched for the function below them."""

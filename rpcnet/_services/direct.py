@@ -45,8 +45,8 @@ import trio
 from rpcnet._types.fields import evaluate_hints
 from rpcnet._types.levels import is_plain_stream, is_stream
 from rpcnet._util.blocks import Block
+from rpcnet._util.concurrency.threads import Portal, in_asyncio_task, in_event_loop, run_in_thread, run_with_portal
 from rpcnet._util.introspection import own_annotations
-from rpcnet._util.threads import Portal, in_asyncio_task, in_event_loop, run_in_thread, run_with_portal
 from rpcnet._util.trio_internals import is_worker_thread
 
 from .thread_streams import ValuesForThread, one_by_one, values_from_thread

@@ -13,7 +13,8 @@ For example::
             return model.predict(text)
 
 This file has the decorator, and the context manager that handlers use. The cache itself belongs to the node that serves
-the object; see ``_handlers/loaded_values.py``, or ``_handlers/exclusive_values.py`` for ``exclusive=True``.
+the object; see ``_handlers/loaded/loaded_values.py``, or ``_handlers/loaded/exclusive_values.py`` for
+``exclusive=True``.
 
 The rules of this file:
 
@@ -45,9 +46,9 @@ import msgspec
 
 from rpcnet._util.by_fields import ByFields
 from rpcnet._util.checks import check_whole, is_between
+from rpcnet._util.concurrency.threads import in_event_loop
 from rpcnet._util.context import own_node, served_call
 from rpcnet._util.introspection import signature_of
-from rpcnet._util.threads import in_event_loop
 from rpcnet.errors import ConfigError
 
 log = logging.getLogger("rpcnet.rpc")

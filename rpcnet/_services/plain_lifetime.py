@@ -37,9 +37,9 @@ from typing import Any
 import trio
 
 from rpcnet._util.app_context import note_app_context
+from rpcnet._util.concurrency.home_thread import HomeThread
+from rpcnet._util.concurrency.threads import Portal, run_with_portal
 from rpcnet._util.context import is_exiting
-from rpcnet._util.home_thread import HomeThread
-from rpcnet._util.threads import Portal, run_with_portal
 from rpcnet.errors import ConfigError
 
 log = logging.getLogger("rpcnet.node")

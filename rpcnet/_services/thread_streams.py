@@ -49,7 +49,7 @@ from typing import Any, Generic, TypeVar
 import trio
 
 from rpcnet._types.arrays import is_array
-from rpcnet._util.threads import Portal, ThreadSource, has_real_threads, run_abandonable, run_with_portal
+from rpcnet._util.concurrency.threads import Portal, ThreadSource, has_real_threads, run_abandonable, run_with_portal
 from rpcnet._util.tracebacks import clear_own_frames
 from rpcnet.files import blocks_of, opened_file
 

@@ -129,8 +129,8 @@ class RpcServerTask:
         if handler is not None and handler.slots in self._table.awaited and call.binding is Binding.BOUND:
             # `awaited` has the methods for which calls were waiting at their callers when the drain began. Usually, a
             # caller sends such a call when the node offers it a free slot, but a draining node makes no more offers.
-            # So a caller that has no other worker sends the call without an offer; see `_clients/waiting.py`. Such a
-            # call is `BOUND`: it is to stay here, and not to be returned to its caller if no slot is free.
+            # So a caller that has no other worker sends the call without an offer; see `_clients/jobs/waiting.py`. Such
+            # a call is `BOUND`: it is to stay here, and not to be returned to its caller if no slot is free.
             return
         if call.binding is Binding.QUEUED:
             return  # The call was accepted earlier, and has only waited because of `max_running_handlers`.

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from rpcnet.errors import Aborted
 
-from .threads import check_run, enter_run
+from .concurrency.threads import check_run, enter_run
 
 T_co = TypeVar("T_co", covariant=True)
 STREAM_USAGE = "async with stub.method(...) as values:"

@@ -23,8 +23,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from rpcnet._util.fork_signals import handle_except_in_forks
-from rpcnet._util.terminal import detach_closed_terminal
+from rpcnet._util.system.fork_signals import handle_except_in_forks
+from rpcnet._util.system.terminal import detach_closed_terminal
 
 
 class _Hangup:

@@ -24,7 +24,7 @@ from typing import Any
 import trio
 
 from rpcnet._processes.exit_limit import exit_limit, kill_children
-from rpcnet._util.fork_signals import handle_except_in_forks
+from rpcnet._util.system.fork_signals import handle_except_in_forks
 
 _ENDING = (signal.SIGTERM, signal.SIGINT)
 

@@ -28,7 +28,7 @@ import attrs
 import trio
 from trio.lowlevel import Task
 
-from rpcnet._util.threads import current_turn
+from rpcnet._util.concurrency.threads import current_turn
 from rpcnet._util.trio_internals import ConvertedDeadlines, encloses, task_inside
 
 from ._pausing import ancestry

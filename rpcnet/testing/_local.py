@@ -29,7 +29,7 @@ import rpcnet
 from rpcnet._handlers.serving_loop import run_serving
 from rpcnet._middleware.middleware import sole_error
 from rpcnet._util.checks import is_whole_number
-from rpcnet._util.threads import in_asyncio_task
+from rpcnet._util.concurrency.threads import in_asyncio_task
 
 if TYPE_CHECKING:
     from rpcnet.ext import sync

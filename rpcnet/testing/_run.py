@@ -44,7 +44,7 @@ from rpcnet._simulator.traces.recorder import MAX_ENTRIES, Recorder
 from rpcnet._simulator.traces.summary import summary
 from rpcnet._simulator.traces.trace import Trace
 from rpcnet._util.checks import check_number, check_whole
-from rpcnet._util.threads import set_portal_runner
+from rpcnet._util.concurrency.threads import set_portal_runner
 from rpcnet._util.trio_internals import seeded_scheduler
 from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError
 

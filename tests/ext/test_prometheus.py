@@ -17,7 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 import rpcnet
 from _ports import free_address
 from rpcnet._simulator.net.memory_threads import run_plain
-from rpcnet._util.threads import set_thread_runner
+from rpcnet._util.concurrency.threads import set_thread_runner
 from rpcnet.ext.prometheus import ClientCalls, Exporter, serve_metrics
 from rpcnet.testing import SimulatedCluster, run
 
@@ -286,7 +286,7 @@ def test_the_autoscalers_query_counts_each_call_once_with_and_without_workers(ca
 
 @pytest.mark.medium
 def test_reports_of_demand_are_bounded_and_expire(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rpcnet._clients.demand._MAX_CALLERS", 1)
+    monkeypatch.setattr("rpcnet._clients.jobs.demand._MAX_CALLERS", 1)
 
     async def scenario(cluster: SimulatedCluster) -> None:
         [node] = [each.node for each in await cluster.start(1)]

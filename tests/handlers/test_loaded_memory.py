@@ -14,7 +14,7 @@ import trio
 import rpcnet
 from _stepping import PATIENCE
 from _trio_asyncio import needs_trio_asyncio
-from rpcnet._handlers import loaded_values, value_collector
+from rpcnet._handlers.loaded import loaded_values, value_collector
 
 KINDS = ["returning", "generator", "trio", pytest.param("asyncio", marks=needs_trio_asyncio)]
 

@@ -24,7 +24,7 @@ import pytest
 
 import rpcnet
 from _scripted_hosts import PATIENCE, eventually
-from rpcnet._clients import waiting
+from rpcnet._clients.jobs import waiting
 from rpcnet._hosts import client, launcher
 from rpcnet._hosts.code import Code
 from rpcnet._hosts.keeper.copies import pack

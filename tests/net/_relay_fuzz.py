@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 import rpcnet
 from rpcnet._net.relay import frames
 from rpcnet._net.relay.frames import MessageCodec, TunnelError, decode_frames, decode_members, encode_frame
-from rpcnet._net.relay.proof import TunnelKeys, challenge_of
+from rpcnet._net.relay.handshake import TunnelKeys, challenge_of
 from rpcnet._net.relay.server import Refusal, accept_upgrade
 
 REQUEST = (

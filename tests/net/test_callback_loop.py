@@ -22,8 +22,8 @@ import rpcnet.ext.sync
 from rpcnet._handlers.serving_loop import run_serving
 from rpcnet._net.callback_loop import current_callback_loop, run_with_callbacks
 from rpcnet._net.thread_calls import serve_threads_in_task
-from rpcnet._util.latch import Latch
-from rpcnet._util.threads import current_run_soon
+from rpcnet._util.concurrency.latch import Latch
+from rpcnet._util.concurrency.threads import current_run_soon
 from rpcnet.ext.futures._service import Tasks
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs epoll")

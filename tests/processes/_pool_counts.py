@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 
+from rpcnet._processes.jobs.takers import PoolTakers
 from rpcnet._processes.process import State
-from rpcnet._processes.takers import PoolTakers
 
 
 def jobs_in(processes, key):

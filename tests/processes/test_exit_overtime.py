@@ -264,9 +264,9 @@ async def test_a_node_that_was_told_to_leave_has_that_code_if_its_exit_fails(tmp
 
 
 HOLDS_A_VALUE = """
-import rpcnet._handlers.loaded_values
+import rpcnet._handlers.loaded.loaded_values
 
-rpcnet._handlers.loaded_values.CLEANUP_TIMEOUT = 0.2
+rpcnet._handlers.loaded.loaded_values.CLEANUP_TIMEOUT = 0.2
 rpcnet._processes.exit_limit._THREAD_SECONDS = 17
 atexit.register(print, "the exit handlers run", flush=True)
 

@@ -7,7 +7,7 @@ from _pools import needs_workers, pids, serving, sign, until
 from _worker_apps import folder
 
 import rpcnet
-from rpcnet._clients.waiting import WaitingCalls
+from rpcnet._clients.jobs.waiting import WaitingCalls
 from rpcnet._processes.forwarding import Forwarder
 
 pytestmark = [needs_workers, pytest.mark.slow]

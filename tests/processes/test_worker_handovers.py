@@ -143,7 +143,7 @@ async def test_the_exit_code_says_whether_all_values_were_saved(path, workers, i
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the clock of leases is the subject")
 def test_leases_use_the_clock_that_goes_on_while_the_host_is_suspended(monkeypatch):
-    from rpcnet._processes import handover_link  # noqa: PLC0415 - only for this test
+    from rpcnet._processes.keys import handover_link  # noqa: PLC0415 - only for this test
 
     monkeypatch.setattr(handover_link.time, "clock_gettime", lambda clock: clock)
     assert handover_link.lease_clock() == handover_link.time.CLOCK_BOOTTIME

@@ -18,7 +18,8 @@ import rpcnet
 import rpcnet.ext.asyncio
 import rpcnet.ext.sync
 from rpcnet._core.balancing.affinity import bucket_of, process_order
-from rpcnet._processes import pool_keys, supervisor
+from rpcnet._processes import supervisor
+from rpcnet._processes.keys import pool_keys
 from rpcnet.ext.gateway import Gateway, GatewayLimits
 from rpcnet.ext.prometheus import Exporter, GatewayExporter
 

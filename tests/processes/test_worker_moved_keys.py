@@ -11,7 +11,8 @@ from _pools import PATIENCE, config, gil_held, needs_workers, pids, serving, sig
 
 import rpcnet
 from rpcnet._core.balancing.affinity import bucket_of, process_order
-from rpcnet._processes import pool_keys, supervisor
+from rpcnet._processes import supervisor
+from rpcnet._processes.keys import pool_keys
 
 pytestmark = [needs_workers, pytest.mark.trio]
 ROOMS = [f"room {number}" for number in range(12)]

@@ -15,8 +15,8 @@ from _zoo_app import Zoo
 
 import rpcnet
 from rpcnet._core.balancing.affinity import bucket_of, process_order
-from rpcnet._handlers.reloads import Reloads
-from rpcnet._processes.placement import Placement
+from rpcnet._handlers.loaded.reloads import Reloads
+from rpcnet._processes.keys.placement import Placement
 
 
 @needs_workers
@@ -73,8 +73,8 @@ async def test_a_hot_model_stops_spilling_over_to_the_process_of_another(monkeyp
     async def call(name):
         loads.add(await zoo.run_and_spill(name))
 
-    monkeypatch.setattr("rpcnet._processes.placement._SPARE_AFTER", PATIENCE)
-    monkeypatch.setattr("rpcnet._processes.placement._LEAST_IDLE", PATIENCE)
+    monkeypatch.setattr("rpcnet._processes.keys.placement._SPARE_AFTER", PATIENCE)
+    monkeypatch.setattr("rpcnet._processes.keys.placement._LEAST_IDLE", PATIENCE)
     hot, other = {process_order(bucket_of(name), 2)[0]: name for name in "abcdefgh"}.values()
     async with serving(rpcnet.ProcessPool("_zoo_app:Zoo", workers=2)) as (node, _):
         zoo, loads = node.stub(Zoo), set()
@@ -96,7 +96,7 @@ async def test_calls_still_spill_over_after_a_move_has_ended_the_thrashing(monke
         pid, _ = await zoo.run_and_spill(name)
         pids.add(pid)
 
-    monkeypatch.setattr("rpcnet._processes.placement._SPARE_AFTER", math.inf)
+    monkeypatch.setattr("rpcnet._processes.keys.placement._SPARE_AFTER", math.inf)
     names = (name for name in map(str, itertools.count()) if process_order(bucket_of(name), 3)[0] == 0)
     moved, staying = itertools.islice(names, 2)
     async with serving(rpcnet.ProcessPool("_zoo_app:Zoo", workers=3)) as (node, _):

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 import rpcnet
-from rpcnet._util import processors
+from rpcnet._util.system import processors
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no control groups")
 VERSION_2 = "30 20 0:26 / {} rw shared:9 - cgroup2 cgroup2 rw"

@@ -42,7 +42,7 @@ from rpcnet._net.rpc.pending_call import PendingCall
 from rpcnet._services.code import MAX_FILES, Code, imported_class, imported_digest
 from rpcnet._services.direct import written
 from rpcnet._util.bounded_dict import BoundedDict
-from rpcnet._util.latch import Latch
+from rpcnet._util.concurrency.latch import Latch
 from rpcnet.errors import StatusError
 from rpcnet.service import definition_of
 

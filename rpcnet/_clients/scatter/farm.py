@@ -33,8 +33,8 @@ from typing import NamedTuple, Protocol
 
 import attrs
 
+from rpcnet._clients.jobs.wait_reasons import STALL, Explanation, WaitReason, report_stall
 from rpcnet._clients.targets import Target
-from rpcnet._clients.wait_reasons import STALL, Explanation, WaitReason, report_stall
 from rpcnet._core.scheduling.backlog import RemoteSlots
 from rpcnet._net.pump import PortPump
 from rpcnet._net.rpc.client_session import ClientSession

@@ -61,8 +61,8 @@ from rpcnet._net.rpc.codec_threads import prepare_encoding
 from rpcnet._net.rpc.stream_values import CHUNK, converting_at_source, each_of, iterating
 from rpcnet._services.thread_streams import is_in_memory, may_move_to_thread, values_from_thread
 from rpcnet._util.blocks import AsyncOnlyStream
+from rpcnet._util.concurrency.threads import check_run, has_real_threads
 from rpcnet._util.context import inherited_deadline
-from rpcnet._util.threads import check_run, has_real_threads
 from rpcnet.errors import ConfigError, RpcNetError
 from rpcnet.selectors import Selector
 

@@ -52,9 +52,9 @@ from typing import Any, Generic, TypeVar
 import attrs
 
 from rpcnet._clients.captured import CallInTask
+from rpcnet._clients.jobs.wait_reasons import WaitReason
 from rpcnet._clients.nursery import check_concurrency
 from rpcnet._clients.targets import Peer, Target
-from rpcnet._clients.wait_reasons import WaitReason
 from rpcnet._util.sizes import estimated_bytes
 from rpcnet._util.tracebacks import as_result
 from rpcnet.errors import RpcNetError

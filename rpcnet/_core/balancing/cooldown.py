@@ -3,8 +3,8 @@
 A *job* is a call of a method with ``concurrency``, and a *place* is a node that runs jobs. During such an outage, a job
 fails in milliseconds. So one free slot on each node can fail all waiting jobs, in all their attempts. The remedy is to
 let retries wait for a moment, which is called a *cooldown*. But a row of bad inputs looks just like an outage, and must
-not slow a batch down. So retries only wait while that costs next to nothing. ``_clients/job_places.py`` watches the
-jobs, and begins and ends the cooldown.
+not slow a batch down. So retries only wait while that costs next to nothing. ``_clients/jobs/job_places.py`` watches
+the jobs, and begins and ends the cooldown.
 
 The rules of this file:
 

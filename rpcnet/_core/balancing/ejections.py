@@ -13,7 +13,7 @@ pauses, and tells the client which nodes it may call.
 
 An ejection is *timed* if this table grants its trials and ends it. An *untimed* ejection is left to the code that has
 added it. There are two kinds: ``_clients/silence.py`` ejects a silent node for all methods, and
-``_clients/job_places.py`` ejects a node for one method if ``places.py`` finds that it fails long-running calls.
+``_clients/jobs/job_places.py`` ejects a node for one method if ``places.py`` finds that it fails long-running calls.
 
 The rules of this file:
 

@@ -40,7 +40,7 @@ import cbor2
 import msgspec
 
 from rpcnet._types.models import CYCLE
-from rpcnet._util.tally import Tally
+from rpcnet._util.concurrency.tally import Tally
 from rpcnet.config import HIGHEST_MESSAGE_BYTES
 
 from .bulky import (

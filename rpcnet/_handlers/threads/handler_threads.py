@@ -39,8 +39,8 @@ import msgspec
 import trio
 from outcome import Outcome, Value, capture
 
-from rpcnet._util.home_thread import HomeThread
-from rpcnet._util.threads import current_run_soon
+from rpcnet._util.concurrency.home_thread import HomeThread
+from rpcnet._util.concurrency.threads import current_run_soon
 from rpcnet._util.tracebacks import clear_own_frames
 from rpcnet._util.trio_internals import ThreadWait
 

@@ -58,11 +58,17 @@ from rpcnet._core.calls.queue_policy import GRACE, QueuePolicy
 from rpcnet._handlers.capture import Captured
 from rpcnet._handlers.drain import Drain
 from rpcnet._handlers.handlers import Pending
-from rpcnet._handlers.method_slots import Usage
+from rpcnet._handlers.jobs.method_slots import Usage
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT, DRAINING, no_thread, overloaded, too_late, too_slow
 from rpcnet._net.rpc.incoming_call import IncomingCall
+from rpcnet._util.concurrency.threads import (
+    ThreadSource,
+    check_thread,
+    run_from_thread,
+    run_in_thread,
+    uses_trio_threads,
+)
 from rpcnet._util.context import call_depth, own_node, serving_run, while_calling
-from rpcnet._util.threads import ThreadSource, check_thread, run_from_thread, run_in_thread, uses_trio_threads
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ResourceExhausted
 

@@ -2,7 +2,7 @@
 
 :func:`open_tunnel` takes these steps: a TCP connection, ``CONNECT`` at an HTTP proxy if there is one, TLS for
 ``wss://``, the upgrade to WebSocket, and the handshake in which both sides send an *authenticator*
-(``proof.py``). The *first hop* is the host that the TCP connection goes to: the proxy, or else the relay.
+(``handshake.py``). The *first hop* is the host that the TCP connection goes to: the proxy, or else the relay.
 
 The rules of this file:
 
@@ -42,7 +42,7 @@ from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._util.hidden import Hidden, hides_variables
 
 from .frames import SUBPROTOCOL, TunnelError
-from .proof import TunnelKeys, challenge_of
+from .handshake import TunnelKeys, challenge_of
 from .tunnel import Tunnel
 from .urls import RelayUrl
 

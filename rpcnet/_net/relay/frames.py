@@ -2,8 +2,8 @@
 
 A client that cannot use UDP sends its datagrams to a *relay*, which forwards them to the members of a cluster. The
 WebSocket between the two is a *tunnel*. It has three layers: WebSocket frames make up WebSocket *messages*
-(:class:`MessageCodec`), each message is encrypted (``proof.py``), and its plain text is a sequence of whole *frames* of
-this file. With sizes in bytes, such a frame is::
+(:class:`MessageCodec`), each message is encrypted (``handshake.py``), and its plain text is a sequence of whole
+*frames* of this file. With sizes in bytes, such a frame is::
 
     | kind 1 | length of the address 2 | length of the data 2 | a member's address as text | data |
 

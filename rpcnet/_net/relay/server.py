@@ -1,7 +1,7 @@
 """The relay: admits the clients of a cluster over WebSocket, and lends each client a UDP port.
 
 A client that cannot use UDP opens a *tunnel* to the relay. It first sends an *authenticator*, which shows its
-credentials (``proof.py``). The relay then binds a UDP port for it, and moves datagrams between the tunnel and that
+credentials (``handshake.py``). The relay then binds a UDP port for it, and moves datagrams between the tunnel and that
 port. QUIC runs end to end, so the relay cannot read any call::
 
     client  <== WebSocket ==>  relay  <-- UDP -->  members of the cluster
@@ -65,9 +65,9 @@ from .frames import (
     TunnelError,
     encode_frame,
 )
+from .handshake import CHALLENGE_BYTES, TunnelKeys, challenge_of, name_in
 from .marks import mark
 from .members import VerifiedMembers
-from .proof import CHALLENGE_BYTES, TunnelKeys, challenge_of, name_in
 from .tunnel import Tunnel
 
 T = TypeVar("T")

@@ -3,7 +3,7 @@
 A client that cannot use UDP sends its datagrams through a tunnel to a *relay*, which forwards them to the cluster.
 
 A tunnel has two phases. While it is *opening*, its owner exchanges an HTTP request and the messages of the handshake,
-in which both sides prove their credentials (``proof.py``). Afterwards it carries *frames* (``frames.py``), most of
+in which both sides prove their credentials (``handshake.py``). Afterwards it carries *frames* (``frames.py``), most of
 which contain one QUIC datagram. Several frames share one encrypted WebSocket message.
 
 QUIC expects a network that drops datagrams when it is congested. TCP would queue them without limit instead, and every
@@ -31,7 +31,7 @@ from collections.abc import Iterable
 import trio
 
 from .frames import MAX_DATAGRAM_BYTES, MAX_MESSAGE_BYTES, Frame, MessageCodec, TunnelError, decode_frames
-from .proof import TunnelKeys
+from .handshake import TunnelKeys
 
 _QUEUE_BYTES = 1 << 18
 """The room in the queue for a burst. Frames of up to ``_SHORT_BYTES`` always have twice as much."""

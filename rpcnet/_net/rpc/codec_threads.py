@@ -25,7 +25,7 @@ import trio
 
 from rpcnet._core.codec.bulky import BULKY_BYTES, Bulky, is_abandoned, is_bulky
 from rpcnet._core.codec.snapshots import Snapshot
-from rpcnet._util.threads import run_without_cycles
+from rpcnet._util.concurrency.threads import run_without_cycles
 
 T = TypeVar("T")
 V = TypeVar("V")

@@ -40,7 +40,7 @@ from rpcnet._core.codec.snapshots import Snapshot
 from rpcnet._services.around import Around
 from rpcnet._services.direct import close_iterator
 from rpcnet._services.thread_streams import CLOSE_TIMEOUT, is_in_memory, values_from_thread
-from rpcnet._util.threads import Portal, ThreadSource, check_thread
+from rpcnet._util.concurrency.threads import Portal, ThreadSource, check_thread
 from rpcnet._util.tracebacks import without_traceback
 from rpcnet.errors import RpcNetError
 from rpcnet.files import FileBlocks, blocks_of, opened_file

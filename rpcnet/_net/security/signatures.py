@@ -2,7 +2,7 @@
 
 The native QUIC engine (rpcnet's QUIC in Rust) makes and checks most of these signatures itself. It calls the functions
 here for keys and certificates that its libraries do not support. A relay, which forwards the datagrams of clients that
-cannot use UDP, always uses them in its handshake (``relay/proof.py``).
+cannot use UDP, always uses them in its handshake (``relay/handshake.py``).
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from rpcnet._util.file_system import sync_folder
+from rpcnet._util.system.file_system import sync_folder
 
 T = TypeVar("T")
 _MAX_THREADS = 4

@@ -26,7 +26,7 @@ from rpcnet._net.addresses import is_literal, is_loopback, is_wildcard, parse_ad
 from rpcnet._net.environment import current_environment, environment_of_run
 from rpcnet._net.ports import ServiceRecord
 from rpcnet._net.udp.files import read_head_now
-from rpcnet._util.threads import Portal
+from rpcnet._util.concurrency.threads import Portal
 
 from .latency import AnyLatency, Latency
 from .memory_links import DatagramKind, DatagramObserver, Link, LinkSettings

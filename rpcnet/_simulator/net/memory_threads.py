@@ -47,7 +47,7 @@ from typing import Any, NoReturn, TypeVar
 import trio
 from outcome import Error, Outcome, Value, acapture
 
-from rpcnet._util.threads import Portal, current_turn, set_turn
+from rpcnet._util.concurrency.threads import Portal, current_turn, set_turn
 from rpcnet._util.trio_internals import lend_run, set_thread_state, thread_state, threads_started_by
 
 from .memory_locks import locks_take_turns
@@ -252,7 +252,7 @@ class _NoToken:
 
 
 class _Turns:
-    """One function in a simulated thread. It implements the protocol ``Turn`` of ``_util/threads.py``.
+    """One function in a simulated thread. It implements the protocol ``Turn`` of ``_util/concurrency/threads.py``.
 
     The two sides talk through two queues. The thread ends its turn by putting a *request* into one queue, and the event
     loop begins the next turn by putting the *answer* into the other. The type of a request says what it means:

@@ -15,7 +15,7 @@ import trio
 
 from rpcnet._core.common_signals import Signal
 from rpcnet._tasks.bus import Mailbox
-from rpcnet._util.threads import check_run
+from rpcnet._util.concurrency.threads import check_run
 from rpcnet.events import ClusterEvent, EventsDropped, NodeEvent, NodeInfo, NodeJoined
 
 Listeners = dict[Callable[[], None], None]

@@ -50,7 +50,7 @@ from rpcnet._asyncio.timeouts import timeout
 from rpcnet._asyncio.views import call, passed, shown
 from rpcnet._clients.scatter.function import is_function, name_of
 from rpcnet._clients.scatter.scatter import awaitable_of
-from rpcnet._util.threads import in_asyncio_task
+from rpcnet._util.concurrency.threads import in_asyncio_task
 
 __all__ = [
     "ClusterClient",

@@ -64,9 +64,9 @@ from typing import NamedTuple, cast
 
 import rpcnet
 from rpcnet._clients.captured import prepare_call
+from rpcnet._clients.jobs.verdicts import Verdict
 from rpcnet._clients.scatter.farm import Farm
 from rpcnet._clients.stubs import RemoteMethod
-from rpcnet._clients.verdicts import Verdict
 from rpcnet._core.codec.shared_parts import SHARED_BYTES, expect_repeats
 from rpcnet._core.scheduling.backlog import RemoteSlots
 from rpcnet._hosts.roster import Entry, HostState, Roster

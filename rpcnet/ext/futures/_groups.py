@@ -33,7 +33,7 @@ from ._service import Limits, Reply, call
 from ._warnings.unread import Failures
 
 if TYPE_CHECKING:
-    from rpcnet._clients.verdicts import Verdict
+    from rpcnet._clients.jobs.verdicts import Verdict
 
 POLL_INTERVAL = 0.1
 """The longest single wait for a result, in seconds. Waiting in steps lets the main thread notice Ctrl-C, which does not

@@ -19,7 +19,7 @@ from collections.abc import AsyncGenerator, Callable, Mapping
 
 import rpcnet
 from rpcnet._asyncio.views import passed
-from rpcnet._clients.demand import UnseenDemand
+from rpcnet._clients.jobs.demand import UnseenDemand
 
 from ._catalog import Catalog
 

@@ -34,8 +34,8 @@ from rpcnet._clients.statistics import ClientStatistics
 from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._clients.timeouts import checked_timeout
 from rpcnet._core.calls.bodies import encode_metadata
+from rpcnet._util.concurrency.threads import current_serving_run, current_turn
 from rpcnet._util.context import serving_run
-from rpcnet._util.threads import current_serving_run, current_turn
 from rpcnet.config import RpcConfig
 from rpcnet.connection import ConnectionStatistics
 from rpcnet.errors import ConfigError, Unavailable

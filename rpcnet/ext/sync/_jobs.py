@@ -47,9 +47,9 @@ import attrs
 import trio
 
 from rpcnet._clients.timeouts import CallTimeout
+from rpcnet._util.concurrency.threads import current_turn
 from rpcnet._util.context import ServingRun, call_maker, served_call, serving_run, while_calling
 from rpcnet._util.garbage import is_collecting, watch_collections
-from rpcnet._util.threads import current_turn
 from rpcnet._util.tracebacks import clear_own_frames, drop_own_frames
 from rpcnet.errors import DeadlineExceeded, Internal, Unavailable
 

@@ -33,9 +33,9 @@ from queue import Empty
 
 from rpcnet._clients.scatter.farm import Farm, current_farm
 from rpcnet._clients.scatter.function import ScatteredFunction
+from rpcnet._util.concurrency.threads import current_turn, run_with_portal
 from rpcnet._util.context import while_calling
 from rpcnet._util.garbage import watch_collections
-from rpcnet._util.threads import current_turn, run_with_portal
 
 from ._jobs import NEVER, Job, Mailbox, ThreadBridge, before_waiting, new_mailbox
 

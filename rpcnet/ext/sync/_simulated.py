@@ -16,8 +16,8 @@ import trio
 
 from rpcnet._clients.timeouts import CallTimeout
 from rpcnet._net.environment import clean_context
+from rpcnet._util.concurrency.threads import current_turn
 from rpcnet._util.observers import background_nursery
-from rpcnet._util.threads import current_turn
 from rpcnet.errors import JoinError, Unavailable
 
 

@@ -39,10 +39,10 @@ from rpcnet._net.environment import set_environment
 from rpcnet._net.ports import DatagramPort
 from rpcnet._net.thread_calls import serve_threads_in_task
 from rpcnet._net.udp.udp import HasDescriptor, RealEnvironment, UdpPort
+from rpcnet._util.concurrency.latch import Latch
+from rpcnet._util.concurrency.threads import current_serving_run
 from rpcnet._util.exit_handlers import closing_clients
 from rpcnet._util.garbage import is_collecting
-from rpcnet._util.latch import Latch
-from rpcnet._util.threads import current_serving_run
 from rpcnet._util.trio_internals import forget_idle_threads
 from rpcnet.errors import ConfigError, JoinError, StatusError, Unavailable
 

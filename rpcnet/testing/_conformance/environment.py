@@ -25,7 +25,7 @@ from trio.testing import assert_checkpoints
 from rpcnet._net.addresses import is_literal
 from rpcnet._net.environment import current_environment, set_environment_here
 from rpcnet._net.ports import Environment
-from rpcnet._util.threads import set_thread_runner
+from rpcnet._util.concurrency.threads import set_thread_runner
 from rpcnet.errors import ConfigError
 from rpcnet.testing._cancelling import must_end
 

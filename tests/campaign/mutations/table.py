@@ -269,7 +269,7 @@ MUTATIONS: tuple[Mutation, ...] = (
     ),
     Mutation(
         name="slot of a cancelled call lost",
-        file="rpcnet/_handlers/slot_keeper.py",
+        file="rpcnet/_handlers/jobs/slot_keeper.py",
         text="                handler.slots.scheduler.on_started(call.number)",
         replacement="                pass",
         why="a call that ends between getting a slot and starting keeps it forever",

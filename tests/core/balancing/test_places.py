@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rpcnet._clients.job_places import JobPlaces
+from rpcnet._clients.jobs.job_places import JobPlaces
 from rpcnet._core.balancing.ejections import MAX_PAUSE, Ejection, Ejections, Reason
 from rpcnet._core.balancing.places import Failure, Places
 from rpcnet.events import NodeInfo, NodeState

@@ -41,7 +41,7 @@ from rpcnet._net.environment import current_environment
 from rpcnet._net.relay import members, server
 from rpcnet._net.relay.dialling import open_tunnel, upgrade
 from rpcnet._net.relay.frames import CLOSE_NORMAL, DATAGRAM, FIND, MEMBERS, REFUSED, TunnelError, encode_frame
-from rpcnet._net.relay.proof import TunnelKeys, challenge_of
+from rpcnet._net.relay.handshake import TunnelKeys, challenge_of
 from rpcnet._net.relay.server import RelayLimits, accept_upgrade
 from rpcnet._net.relay.tunnel import Tunnel
 from rpcnet._net.relay.urls import check_relay

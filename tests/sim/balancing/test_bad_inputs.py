@@ -9,7 +9,7 @@ import trio
 
 import rpcnet
 from campaign.farms import SELDOM_PROBES
-from rpcnet._clients.job_places import JobPlaces
+from rpcnet._clients.jobs.job_places import JobPlaces
 from rpcnet.testing import run
 
 

@@ -20,7 +20,7 @@ from trio.testing import MockClock
 
 import rpcnet
 from rpcnet._simulator.net.memory_threads import run_plain
-from rpcnet._util.threads import set_thread_runner
+from rpcnet._util.concurrency.threads import set_thread_runner
 from rpcnet.testing import SimulatedCluster, run
 
 pytestmark = pytest.mark.traced

@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 
 import rpcnet
 from rpcnet._simulator.net.memory_threads import run_plain
+from rpcnet._util.concurrency.threads import set_thread_runner
 from rpcnet._util.context import inherited_deadline
-from rpcnet._util.threads import set_thread_runner
 from rpcnet.testing import run
 
 pytestmark = pytest.mark.traced

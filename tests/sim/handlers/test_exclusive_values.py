@@ -13,7 +13,7 @@ import trio
 
 import rpcnet
 from rpcnet._core.handover.messages import Admit, Lease, RecallAll, key_of
-from rpcnet._handlers.exclusive_values import MAX_LINE
+from rpcnet._handlers.loaded.exclusive_values import MAX_LINE
 from rpcnet._util.lost_work import watch_lost_work
 from rpcnet.testing import run
 

@@ -10,7 +10,7 @@ import trio
 from _farms import Farm, Jobs
 
 import rpcnet
-from rpcnet._clients.waiting import WaitingCalls
+from rpcnet._clients.jobs.waiting import WaitingCalls
 
 pytestmark = pytest.mark.traced
 

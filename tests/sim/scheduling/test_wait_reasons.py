@@ -12,9 +12,9 @@ from _farms import Farm, Jobs, batch
 
 import rpcnet
 import rpcnet.testing
+from rpcnet._clients.jobs.wait_reasons import WaitReason
 from rpcnet._clients.scatter import farm as scatter_farm
 from rpcnet._clients.scatter import window as scatter_window
-from rpcnet._clients.wait_reasons import WaitReason
 
 pytestmark = pytest.mark.traced
 

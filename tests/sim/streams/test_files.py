@@ -14,7 +14,7 @@ import trio
 
 import rpcnet
 from rpcnet import files
-from rpcnet._util import file_system
+from rpcnet._util.system import file_system
 from rpcnet.testing import SimulatedCluster, run
 
 pytestmark = pytest.mark.traced

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import trio
 from outcome import Outcome, capture
 
-from .trio_internals import ThreadWait, lend_task
+from rpcnet._util.trio_internals import ThreadWait, lend_task
 
 T = TypeVar("T")
 

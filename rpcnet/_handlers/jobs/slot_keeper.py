@@ -56,6 +56,9 @@ import trio
 from rpcnet._core.calls.calls import Returned
 from rpcnet._core.scheduling.messages import Demand, Offer
 from rpcnet._core.scheduling.slots import Actions, Verdict
+from rpcnet._handlers.handler_table import HandlerTable
+from rpcnet._handlers.handlers import Handler
+from rpcnet._handlers.shedding import DRAINING, too_late
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.rpc.incoming_call import BOUND, Binding, CallSession, IncomingCall
 from rpcnet._net.rpc.server_session import ServerSession
@@ -63,10 +66,7 @@ from rpcnet._net.udp.deadline_timer import DeadlineTimer
 from rpcnet.config import RpcConfig
 from rpcnet.errors import DeadlineExceeded, ProtocolError, ResourceExhausted, StatusError, Unavailable
 
-from .handler_table import HandlerTable
-from .handlers import Handler
 from .method_slots import MethodSlots
-from .shedding import DRAINING, too_late
 
 log = logging.getLogger("rpcnet.rpc")
 # The seconds between two checks of the timer grow from the first to the longest interval while nothing happens.

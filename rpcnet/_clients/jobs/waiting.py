@@ -62,6 +62,10 @@ from typing import Any, Protocol, TypeAlias, cast
 import msgspec
 import trio
 
+from rpcnet._clients.attempt import Attempt
+from rpcnet._clients.scatter.farm import Stage
+from rpcnet._clients.targets import Target
+from rpcnet._clients.watch import Watch
 from rpcnet._core.balancing.ejections import Nodes
 from rpcnet._core.balancing.versions import count_arguments
 from rpcnet._core.calls.bodies import SlotKind, SlotRule
@@ -79,12 +83,8 @@ from rpcnet._util.context import call_depth, call_maker, served_call
 from rpcnet.errors import ResourceExhausted
 from rpcnet.events import NodeInfo
 
-from .attempt import Attempt
 from .demand import UnseenDemand
-from .scatter.farm import Stage
-from .targets import Target
 from .wait_reasons import LASTING, STALL, Explanation, WaitReason, explain, report_stall
-from .watch import Watch
 
 log = logging.getLogger("rpcnet.client")
 MAX_WAITING = 1_000_000

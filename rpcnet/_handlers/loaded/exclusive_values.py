@@ -41,19 +41,18 @@ import msgspec
 import trio
 
 from rpcnet._core.handover.messages import Admit, Discard, Drain, Key, Lease, Order, Recall, RecallAll, key_of
+from rpcnet._handlers.errors import is_or_has
+from rpcnet._handlers.running_batch import noted_for_batch, while_batch_is_blocked
+from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT
+from rpcnet._handlers.threads.limiter import ThreadLimiter
 from rpcnet._middleware.middleware import sole_error
 from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._services.keys import checked_key
 from rpcnet._services.loaded import LoadedStatistics, Loader
+from rpcnet._util.concurrency.threads import check_thread, in_asyncio_task, run_from_thread, run_with_portal
 from rpcnet._util.context import inherited_deadline, served_call
 from rpcnet._util.error_copies import copy_of_error
-from rpcnet._util.threads import check_thread, in_asyncio_task, run_from_thread, run_with_portal
 from rpcnet.errors import DeadlineExceeded, ResourceExhausted, Unavailable
-
-from .errors import is_or_has
-from .running_batch import noted_for_batch, while_batch_is_blocked
-from .shedding import DEFAULT_QUEUE_TIMEOUT
-from .threads.limiter import ThreadLimiter
 
 log = logging.getLogger("rpcnet.rpc")
 MAX_LINE = 500

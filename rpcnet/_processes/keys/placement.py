@@ -35,7 +35,7 @@ from typing import cast
 import msgspec
 
 from rpcnet._core.balancing.affinity import bucket_of, process_order
-from rpcnet._handlers.loaded_entries import Entry
+from rpcnet._handlers.loaded.loaded_entries import Entry
 from rpcnet._services.keys import key_text
 from rpcnet._util.bounded_dict import BoundedDict
 

@@ -47,11 +47,11 @@ from rpcnet._core.balancing.places import Failure, Places
 from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet._core.codec.typed_arrays import as_parts
 from rpcnet._net.rpc.incoming_call import IncomingCall
+from rpcnet._processes.process import Route, SentCall, State, WorkerProcess
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.errors import Status, StatusError
 from rpcnet.service import Shape
 
-from .process import Route, SentCall, State, WorkerProcess
 from .takers import PoolTakers, Takers
 
 log = logging.getLogger("rpcnet.node")

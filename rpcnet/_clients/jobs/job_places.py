@@ -6,7 +6,7 @@ called the *judge*, tells such a node from a row of bad inputs. This file applie
 
 A *place* is where jobs run. Here it is one process of a node, so a node that restarts begins without failures. An
 *attempt* is one try of a job on one node, and a ``Request`` holds what all attempts of a job share. ``Watch``
-(``watch.py``) is the part of a client that reports the outcome of each attempt to this class.
+(``_clients/watch.py``) is the part of a client that reports the outcome of each attempt to this class.
 
 There are three kinds of delay:
 
@@ -15,7 +15,7 @@ There are three kinds of delay:
 * A *rest* delays one job that has failed on two nodes, while other jobs find out which nodes still work.
 * A *cooldown* briefly delays all retries while every node fails, as during an outage of a shared database.
 
-A job that fails and is retried goes through these steps. ``cluster_caller.py`` wraps steps 2 and 3 in
+A job that fails and is retried goes through these steps. ``_clients/cluster_caller.py`` wraps steps 2 and 3 in
 :meth:`JobPlaces.between_attempts`::
 
     step                                    methods                  the job is counted by
@@ -44,6 +44,8 @@ from math import inf
 
 import trio
 
+from rpcnet._clients.attempt import Attempt
+from rpcnet._clients.targets import Place, Request
 from rpcnet._core.balancing.cooldown import Cooldown
 from rpcnet._core.balancing.ejections import Ejection, Ejections, Nodes, Reason
 from rpcnet._core.balancing.places import Failure, Places
@@ -52,9 +54,6 @@ from rpcnet._core.scheduling.messages import PATIENT_AFTER
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.expiries import withdraw
 from rpcnet.events import NodeInfo
-
-from .attempt import Attempt
-from .targets import Place, Request
 
 log = logging.getLogger("rpcnet.client")
 _LOG_INTERVAL = 45.0

@@ -17,9 +17,8 @@ from typing import Any
 import msgspec
 
 from rpcnet._core.handover.messages import Drain, Key, Order
-from rpcnet._handlers.loaded_values import LoadedValues
-
-from .process_socket import Message, ProcessSocket
+from rpcnet._handlers.loaded.loaded_values import LoadedValues
+from rpcnet._processes.process_socket import Message, ProcessSocket
 
 
 def lease_clock() -> float:

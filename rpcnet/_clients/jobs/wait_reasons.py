@@ -11,7 +11,7 @@ The rules of this file:
   other callers are the cause.
 * A reason has to last before it is logged. For example, a worker that has just joined has no connection for a moment.
 
-``waiting.py`` and ``scatter/farm.py`` detect the stalls, with the times that are defined here.
+``waiting.py`` and ``_clients/scatter/farm.py`` detect the stalls, with the times that are defined here.
 """
 
 from __future__ import annotations

@@ -62,28 +62,28 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from rpcnet._handlers.abandoning import CLEANUP_TIMEOUT
+from rpcnet._handlers.errors import is_or_has
+from rpcnet._handlers.running_batch import noted_for_batch, while_batch_is_blocked
+from rpcnet._handlers.threads.limiter import ThreadLimiter
 from rpcnet._middleware.middleware import sole_error
 from rpcnet._services.loaded import Cache, LoadedStatistics, Loader, exclusive_methods_of, loaders_of, served_caches
 from rpcnet._util.app_context import app_context
-from rpcnet._util.context import inherited_deadline, own_node, served_call
-from rpcnet._util.error_copies import copy_of_error
-from rpcnet._util.lost_work import note_lost_work
-from rpcnet._util.threads import (
+from rpcnet._util.concurrency.threads import (
     Portal,
     check_thread,
     in_asyncio_task,
     run_from_thread,
     run_with_portal,
 )
+from rpcnet._util.context import inherited_deadline, own_node, served_call
+from rpcnet._util.error_copies import copy_of_error
+from rpcnet._util.lost_work import note_lost_work
 from rpcnet.errors import DeadlineExceeded, ResourceExhausted, StatusError, Unavailable
 from rpcnet.service import ServiceDefinition
 
-from .abandoning import CLEANUP_TIMEOUT
-from .errors import is_or_has
 from .loaded_entries import Entry, Use, choose_to_pause
 from .reloads import Reloads
-from .running_batch import noted_for_batch, while_batch_is_blocked
-from .threads.limiter import ThreadLimiter
 from .value_collector import SLOW_LOAD, ValueCollector, may_have_cycle
 
 if TYPE_CHECKING:

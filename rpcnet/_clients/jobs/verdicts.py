@@ -14,13 +14,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from rpcnet._clients.attempt import Attempt
+from rpcnet._clients.targets import Place, Request
 from rpcnet._core.balancing.places import Failure
 from rpcnet.errors import Internal, StatusError
 from rpcnet.events import NodeInfo
 from rpcnet.selectors import Selector
-
-from .attempt import Attempt
-from .targets import Place, Request
 
 
 class Verdict:

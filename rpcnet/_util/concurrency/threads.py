@@ -39,10 +39,11 @@ from typing import Any, Protocol, TypeVar
 import trio
 from outcome import Outcome, capture
 
-from .context import RunSoon, ServingRun
+from rpcnet._util.context import RunSoon, ServingRun
+from rpcnet._util.tracebacks import clear_own_frames
+from rpcnet._util.trio_internals import is_worker_thread, runs_inline
+
 from .home_thread import HomeThread
-from .tracebacks import clear_own_frames
-from .trio_internals import is_worker_thread, runs_inline
 
 T = TypeVar("T")
 ThreadRunner = Callable[..., Awaitable[Any]]

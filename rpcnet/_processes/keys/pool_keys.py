@@ -1,7 +1,7 @@
 """Finds the worker process that owns a key, among the processes of one pool.
 
 The node only knows a key by its hash, the key's *bucket*. Each bucket has an order of the pool's *seats*, the numbered
-places that the supervisor keeps filled with processes (``pool_seat.py``).
+places that the supervisor keeps filled with processes (``_processes/pool_seat.py``).
 
 The rules of this file:
 
@@ -25,11 +25,11 @@ from rpcnet._core.balancing.affinity import first_uncrowded, process_order
 from rpcnet._core.balancing.ejections import KEYS_STAY
 from rpcnet._core.calls.bodies import TO_PROCESS
 from rpcnet._net.rpc.incoming_call import IncomingCall
+from rpcnet._processes.pool_seat import Seat
+from rpcnet._processes.process import State, WorkerProcess
 from rpcnet._services.keys import NEVER
 
 from .placement import Placement
-from .pool_seat import Seat
-from .process import State, WorkerProcess
 
 log = logging.getLogger("rpcnet.node")
 

@@ -32,7 +32,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from .process import Route, State, WorkerProcess
+from rpcnet._processes.process import Route, State, WorkerProcess
 
 _READY = State.READY  # in Python 3.11, looking up a member of an enum is slow
 _Rank = tuple[int, int, int, int]

@@ -1,0 +1,1 @@
+"""Jobs in a pool: which worker processes have room, and which of them gets a job."""

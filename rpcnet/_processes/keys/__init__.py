@@ -1,0 +1,1 @@
+"""Keys in a pool: which worker process owns a key, and how keys and their values move between processes."""
