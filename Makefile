@@ -173,7 +173,7 @@ test-uncapped: prepare ## Try the newest Trio, aioquic and cloudpickle, beyond t
 	$(PIP) --no-warn-conflicts --target $(VENV)/uncapped trio aioquic cloudpickle
 	@ls -d $(VENV)/uncapped/trio-* $(VENV)/uncapped/aioquic-* $(VENV)/uncapped/cloudpickle-*
 	RPCNET_ENGINE=aioquic PYTHONPATH=$(CURDIR)/$(VENV)/uncapped $(PYTEST) --short $(QUIC_TESTS) \
-		tests/util/test_trio_internals.py tests/handlers tests/sim/simulator tests/ext/test_guest_driver.py $(ARGS)
+		tests/util/test_trio_internals.py tests/handlers tests/sim/simulated_world tests/ext/test_guest_driver.py $(ARGS)
 	PYTHONPATH=$(CURDIR)/$(VENV)/uncapped $(PYTEST) tests/ext/futures/test_executor.py \
 		tests/ext/futures/test_executor_globals.py tests/ext/futures/test_executor_idioms.py $(ARGS)
 
