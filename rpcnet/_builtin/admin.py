@@ -374,7 +374,7 @@ def _errors_as_statuses() -> Iterator[None]:
 def _method_report(calls: MethodCalls) -> MethodReport:
     """Convert the counters of one method to the form that is sent to the caller."""
     statuses = {int(status): count for status, count in calls.statuses.items()}
-    # In the report, `durations` ends with one bucket for all long calls, and `longer` has the details of that bucket.
+    # In the report, `durations` ends with one histogram bucket for all long calls, and `longer` has its details.
     short = calls.durations[: len(SHORT_DURATIONS)]
     longer = list(calls.durations[len(SHORT_DURATIONS) :])
     return MethodReport(statuses, [*short, sum(longer)], calls.seconds, longer, sum(calls.runs), calls.run_seconds)

@@ -494,6 +494,6 @@ def _check_collisions(hashes: list[int], form: Form) -> None:
     # The Counter is a dict itself, which chosen numbers could slow down too. So its keys are the hashes as text.
     if max(collections.Counter(map(hex, hashes)).values(), default=0) > MAX_COLLISIONS:
         raise Mismatch(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
-    # Different hashes can still compete for the same buckets.
+    # Different hashes can still compete for the same buckets of a hash table.
     check = check_elements if form is Form.SET else check_keys
     check(hashes)

@@ -676,7 +676,8 @@ def _at(step: str, function: Callable[..., Any], *arguments: Any) -> Any:
 def _check_hashes(keys: list[Any], check: Callable[[list[int]], None]) -> list[Any]:
     """Return the keys of a dict or the elements of a set, unless colliding hashes would make building it slow.
 
-    ``check`` is ``check_keys`` or ``check_elements``, which find different hashes that compete for the same buckets.
+    ``check`` is ``check_keys`` or ``check_elements``, which find different hashes that compete for the same buckets of
+    a hash table.
     """
     if len(keys) > MAX_COLLISIONS:
         # Only a few ints of up to 64 bits can have the same hash, so only larger ints are counted. The Counter is a

@@ -31,7 +31,7 @@ from .resilience import RetryBudget
 _SHORTEST = 1e-5
 _GROWTH = math.log(1.1)
 _BUCKETS = 200
-"""Each bucket is a tenth wider than the one before, from 10 microseconds to half an hour."""
+"""Each histogram bucket is a tenth wider than the one before, from 10 microseconds to half an hour."""
 _LEAST = 20
 """The number of answers that are needed before a percentile is known."""
 _REMEMBERED = 1000

@@ -12,7 +12,7 @@ from rpcnet._util.by_fields import ByFields
 from .call_meter import SHORT_DURATIONS
 
 BATCH_SIZES = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
-"""The upper bounds of the buckets for sizes; the last bucket has none."""
+"""The upper bounds of the histogram buckets for sizes; the last bucket has none."""
 
 
 @attrs.frozen(eq=False, repr=False)

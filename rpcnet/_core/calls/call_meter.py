@@ -19,7 +19,7 @@ import attrs
 from rpcnet.errors import Status
 
 SHORT_DURATIONS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
-"""The buckets that nodes and worker processes of every version know."""
+"""The histogram buckets that nodes and worker processes of every version know."""
 DURATIONS = (*SHORT_DURATIONS, 60.0, 150.0, 300.0, 600.0, 1800.0, 3600.0, 7200.0, 21600.0)
 """The upper bounds of the duration buckets, in seconds; the last bucket has none."""
 

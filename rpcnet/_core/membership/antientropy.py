@@ -1,8 +1,9 @@
-"""Bucket hashes, with which two nodes find out cheaply whether, and where, their member tables differ.
+"""Hashes of record buckets, with which two nodes find out cheaply whether, and where, their member tables differ.
 
 Gossip may miss a node, so nodes regularly compare their tables of member records (*anti-entropy*; see
-``exchanges.py``). Sending a whole table would be expensive. Instead, the records are divided into *buckets*, the nodes
-compare one hash per bucket, and they transfer only the buckets that differ. A *mask* is a set of buckets, as bits.
+``exchanges.py``). Sending a whole table would be expensive. Instead, the records are divided into *record buckets*, the
+nodes compare one hash per bucket, and they transfer only the buckets that differ. A *mask* is a set of buckets, as
+bits.
 
 The rules of this file:
 

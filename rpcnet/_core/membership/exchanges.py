@@ -2,8 +2,8 @@
 
 Gossip may miss a node, and a joining node knows nobody. In an *exchange*, two nodes therefore transfer member records
 directly. The *asker* sends requests (:class:`AskerExchange`), and the *answerer* replies (:func:`answer`). To *show*
-records is to send them to the answerer. A table is divided into 64 *buckets*, each with a hash, and a *mask* selects
-some of the buckets (``antientropy.py``). An exchange between tables that differ looks like this::
+records is to send them to the answerer. A table is divided into 64 *record buckets*, each with a hash, and a *mask*
+selects some of the buckets (``antientropy.py``). An exchange between tables that differ looks like this::
 
     asker                                   answerer
     SYNC: my bucket hashes           -->

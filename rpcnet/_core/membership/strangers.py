@@ -33,7 +33,7 @@ def is_same_cluster(answer: bytes, roster: Roster) -> bool:
     Raises:
         MessageError: the answer is malformed.
     """
-    # Tables are compared in *buckets* of records (``antientropy.py``). ``theirs`` are records of the differing buckets.
+    # Tables are compared in *record buckets* (``antientropy.py``). ``theirs`` are records of the differing buckets.
     differing, theirs = read_comparison(answer)
     if any(not is_in(record.id, differing) for record in roster.records()):
         return True  # A known record is in a bucket that does not differ, so the other table has that process too.
