@@ -47,7 +47,7 @@ declare -A pages_of=(
     [lowest]=docs/testing.md
     [newest]=docs/testing.md
     [ssh]=docs/job-farm.md
-    [slurm]=docs/long-runs.md
+    [slurm]=docs/hosts.md
     [integrations]=docs/blocking.md
 )
 

@@ -134,7 +134,7 @@ def test_a_change_to_the_code_voids_all_steps_and_a_change_to_the_manual_only_it
     change("CHANGELOG.md")
     change("docs/reference/types.md")
     assert release(run) == ({"manual"}, True)
-    change("docs/long-runs.md")
+    change("docs/hosts.md")
     assert release(run) == ({"manual", "slurm"}, True)
     change("rpcnet/node.py")
     assert release(run) == (set(listed_steps(run)[0]), True)

@@ -52,26 +52,49 @@ class Host:
     name: str
     """The destination for ssh, such as ``"m1"`` or ``"ana@10.0.0.7"``, or ``"localhost"`` for this machine without ssh.
 
-    It is also the name of the host's node, and marks its output.
+    It is also the name of the host's node, for ``node=``, and marks its output. A name that is listed again gets a
+    number, as in ``m1#2``.
     """
     workers: int | None = attrs.field(default=None, kw_only=True)
-    """The number of worker processes; by default that of the client, or else one for each core of the host."""
+    """The number of worker processes; by default the length of the lists in ``env``, or else the client's number.
+
+    Without either, the host starts one process for each core, up to ``SLURM_CPUS_PER_TASK``.
+    """
     python: str | None = attrs.field(default=None, kw_only=True, converter=_as_text)
-    """The path or the name of the host's Python; by default the script's own path if it exists, or else ``python3``."""
+    """The path or the name of the host's Python; by default the script's own path if it exists, or else ``python3``.
+
+    ``~/`` is the home directory on the host. With an executor or ``install=True``, a name with the script's version,
+    such as ``python3.12``, is tried before ``python3``.
+
+    The directory of this Python is added to the host's ``PATH``. It comes first with ``install=``, or if the script's
+    own virtual environment is activated, and otherwise last. That matters if a job starts ``python3`` as a subprocess.
+    """
     directory: str | None = attrs.field(default=None, kw_only=True, converter=_as_text)
-    """The working directory of jobs; by default that of the script if the host has it, or else the home directory."""
+    """The working directory of jobs; by default that of the script if the host has it, or else the home directory.
+
+    It must exist. With ``mirror=``, the host keeps its copy of the project in ``.rpcnet-mirrors`` in this directory.
+    """
     tags: Mapping[str, str] = attrs.field(factory=dict, kw_only=True, hash=False)
     """The tags of the host's node, which ``where=`` selects."""
     command: Sequence[str] | None = attrs.field(default=None, kw_only=True, converter=_as_words)
-    """A command in place of ssh, such as ``["kubectl", "exec", "-i", "my-pod", "--"]``. ``/bin/sh`` is appended."""
+    """A command in place of ssh, such as ``["kubectl", "exec", "-i", "my-pod", "--"]``. ``/bin/sh`` is appended.
+
+    The command must not buffer output, so ``--unbuffered`` is added after the word ``srun``.
+    """
     start_timeout: float = attrs.field(default=30.0, kw_only=True)
     """Seconds for the command to start Python on the host."""
     setup_timeout: float | None = attrs.field(default=None, kw_only=True)
     """Seconds from then until its workers are ready; by default 300, or 1,800 with ``install=True``."""
     wait: bool = attrs.field(default=True, kw_only=True)
-    """Whether the client waits for this host before it opens. Otherwise the host joins when it is ready."""
+    """Whether the client waits for this host before it opens. Otherwise the host joins when it is ready.
+
+    With ``start_workers``, a stub needs ``wait_for_worker=`` if its ``where=`` matches only hosts that may join later.
+    """
     env: Env | None = attrs.field(default=None, kw_only=True, hash=False, repr=False)
-    """Environment variables for its workers, over those of the client. A list has one value for each worker."""
+    """Environment variables for its workers, over those of the client. A list has one value for each worker.
+
+    All lists must have the same length. The host's command and pip do not get these variables.
+    """
 
     def __attrs_post_init__(self) -> None:
         """Check the fields."""

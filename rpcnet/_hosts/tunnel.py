@@ -14,6 +14,8 @@ The rules of this file:
 * The address of a tunnel is from the reserved range 240.0.0.0/4. It is never used again, so nothing that is known about
   a lost node applies to its successor.
 * The source address of a datagram is that of its tunnel, so a host cannot pretend to be another.
+* A host sends its results with BBR, unless it uses aioquic, which lacks it (``plan.py``). That keeps the queue of the
+  command's TCP connection short.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ subprocess.run(["squeue", "--noheader", "--states=all", "--sort=i", "--format=%T
 
 
 def test_a_batch_asks_for_three_allocations_where_two_fit_and_outlasts_their_time_limits(tmp_path):
-    [example] = re.findall(r"```py\n(# sweep\.py\n.*?)```", (ROOT / "docs/long-runs.md").read_text("utf-8"), re.DOTALL)
+    [example] = re.findall(r"```py\n(# sweep\.py\n.*?)```", (ROOT / "docs/hosts.md").read_text("utf-8"), re.DOTALL)
     smaller, changes = re.subn(r'(--cpus-per-task|--time)=[^"]+', r"\1=1", example)
     assert changes == 2
     (tmp_path / "sweep.py").write_text(smaller + CHECKS)

@@ -13,6 +13,9 @@ because the program's next stage would take it for an input. So it goes into one
   discards them, or moves them to ``replaced`` or ``deleted``.
 
 The names of all files in these subdirectories end with ``~``, so that a pattern like ``**/*.csv`` does not find them.
+
+The directory is in the script's working directory. It is in the mirrored directory that contains the file instead, if
+the working directory is read-only, or if a large file would have to be copied to another disk.
 """
 
 from __future__ import annotations

@@ -13,6 +13,9 @@ a file that a task has written. A workspace has the mirrored files, and these sm
 
 A workspace belongs to one project and one entry of ``hosts``, which together form its *key*. It is used by one keeper
 at a time, so a second script with the same key gets the workspace with the next number.
+
+A workspace is in ``$XDG_CACHE_HOME/rpcnet/mirrors``. If its keeper was killed on a file system without locks, no
+machine takes it over. To free such a workspace, delete its link ``owner``.
 """
 
 from __future__ import annotations

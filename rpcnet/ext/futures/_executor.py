@@ -75,6 +75,7 @@ class ClusterExecutor(Executor):
 
     It returns when the workers have started. They do not run the script again, so it needs no ``__main__`` guard, and
     works in a notebook. Functions, arguments and results travel as pickles, so a worker can run code in the script.
+    Without ``hosts``, the arguments from ``install`` to ``translate_text`` have no effect.
 
     Args:
         max_workers: how many processes, at most 256, on each host; by default one for each core that may be used.
@@ -83,22 +84,28 @@ class ClusterExecutor(Executor):
             Python, is logged and left out.
         install: whether pip installs rpcnet and the program's packages on the hosts, into cached environments. A list
             of requirements, such as ``["torch==2.9.0"]``, also adds packages or replaces their versions.
-        include: further files, directories and glob patterns to copy to the hosts.
-        exclude: patterns as in ``.gitignore``, for files that are neither copied nor mirrored.
+        include: further files, directories and glob patterns to copy to the hosts, relative to the working directory.
+            A hidden file is only copied if it is named.
+        exclude: patterns as in a ``.gitignore`` of the working directory, for files that are neither copied nor
+            mirrored. They override ``include``, and may begin with ``../``.
         mirror: files and directories of the project that every host gets, such as ``["."]``. A task sees them as they
-            were when it was submitted, or newer, and what it changes there comes back with its result.
+            were when it was submitted, or newer, and what it changes there comes back with its result. An entry need
+            not exist yet. It cannot be a glob pattern, or lead through a symbolic link that is not listed too.
         translate_text: whether a ``str`` that is an absolute path of the mirror is translated like a ``pathlib.Path``.
             Without this argument, a task with such a string fails on a host where the path is not valid.
         initializer: runs in each process before its first task. A host on which it raises gets no tasks. If no host is
             left, all tasks fail with ``BrokenExecutor``.
         initargs: the arguments of the initializer.
         max_tasks_per_child: the number of tasks after which a process is replaced. A chunk of tasks counts as one task,
-            so ``map`` then sends each task by itself, unless it has a ``chunksize``.
+            so ``map`` then sends each task by itself, unless it has a ``chunksize``. The new process only gets a task
+            when the old process has exited, or was killed after 10 s.
         idempotent: whether a task may run again if its process is lost. Otherwise it fails with :class:`WorkerLost`.
             If this is true, a task that raises ``OSError`` or ``ImportError`` also runs once more, on another host.
         keep_globals: whether a worker loads each function once, and keeps it with its globals, including what tasks
             change, like a forked pool. By default, each task gets its own copy.
-        task_timeout: the seconds after which a running task fails with ``TimeoutError``. Its process is replaced.
+        task_timeout: the seconds after which a running task fails with ``TimeoutError``. Its process group is
+            killed, even if the task holds the GIL. The initializer, loading the task and pickling its result do not
+            count. The error lacks the stack if the task has used ``faulthandler.dump_traceback_later``, as pytest does.
         env: further environment variables of the processes. A list as the value of a variable has one entry for each
             process, and so also sets the number of processes.
 
@@ -234,6 +241,9 @@ class ClusterExecutor(Executor):
 
         If they cannot be pickled, the future has that error. It can be cancelled until its task is sent.
 
+        An exception of the task arrives without the attributes that cannot be pickled. If its class cannot be pickled
+        either, the future has a ``RuntimeError`` with the same message.
+
         Raises:
             RuntimeError: the executor is shut down, or its initializer has failed.
         """
@@ -342,7 +352,8 @@ class ClusterExecutor(Executor):
             iterables: one for each argument. All items are taken and pickled now, unless there is a ``buffersize``.
             timeout: seconds from now after which waiting for a result raises ``TimeoutError``.
             chunksize: how many tasks a worker gets in one call. By default, as many as take about 0.15 s.
-            buffersize: the most items that are taken before their results have been read.
+            buffersize: the most items that are taken before their results have been read. If an iterable then raises,
+                the iterator first yields the results of the earlier items.
 
         Raises:
             ValueError: ``chunksize`` or ``buffersize`` is below 1.
@@ -361,6 +372,7 @@ class ClusterExecutor(Executor):
 
         Args:
             wait: whether to wait until the workers have ended. Otherwise the program waits for that when it ends.
+                A call by the garbage collector, as through a ``__del__``, never waits.
             cancel_futures: whether to cancel the tasks that have not been sent.
 
         Raises:
@@ -377,6 +389,17 @@ class ClusterExecutor(Executor):
         """Return a backend for ``joblib.parallel_config(backend=..., n_jobs=-1)`` that runs its jobs in this executor.
 
         Libraries that use joblib then do too, such as scikit-learn with ``n_jobs``. It needs joblib 1.5 or newer.
+        It supports ``return_as``, ``timeout``, ``pre_dispatch`` and ``batch_size``, and concurrent calls.
+
+        * ``n_jobs=-1`` means all workers of all hosts. A smaller number limits the batches that run concurrently, and
+          with ``n_jobs=1``, joblib runs the jobs in the script.
+        * Each batch of jobs is one task, also for ``task_timeout``. Its jobs share their arguments, but each job draws
+          its own random numbers.
+        * An exception or a timeout kills the running batches of that ``Parallel``.
+        * A job writes to the file of a writable ``numpy.memmap``. With ``hosts``, or if the file was deleted, the job
+          gets a read-only copy. Other arrays are copied, so ``max_nbytes``, ``mmap_mode`` and ``temp_folder`` have no
+          effect.
+        * ``Parallel`` refuses an ``initializer``. Pass the initializer to the executor instead.
         """
         from ._joblib import ClusterBackend  # noqa: PLC0415 - joblib is optional
 

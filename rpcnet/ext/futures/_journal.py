@@ -13,6 +13,8 @@ The rules of this file:
   without a result may have started. The tasks after it have not, and never will.
 * A chunk with a single task records no results, because there is no doubt which task has crashed. The file is then
   empty after a crash, and the call ends with an ordinary error, so that the client can retry it.
+* If the host is lost, or the worker cannot write the file, the script cannot know which tasks had started. All tasks of
+  the chunk then fail, unless the executor is idempotent.
 """
 
 from __future__ import annotations

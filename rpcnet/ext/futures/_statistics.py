@@ -12,7 +12,7 @@ class ExecutorStatistics:
     """The tasks and the hosts of an executor at one moment. Cancelled tasks are not counted."""
 
     waiting: int
-    """The tasks that have not been sent yet."""
+    """The tasks that have not been sent yet, without the items that ``map`` has not taken."""
     running: int
     """The tasks that were sent and have no outcome yet, even if they still wait for a worker or in their chunk."""
     finished: int
@@ -20,4 +20,12 @@ class ExecutorStatistics:
     failed: int
     """The tasks that have ended with an exception."""
     hosts: Mapping[str, str]
-    """By name: ``"starting"``, ``"running"``, ``"restarting"``, ``"lost"``, ``"left out"`` or ``"stopped"``."""
+    """The state of each host, by name.
+
+    * ``"starting"``: its first start has not ended yet, as when it waits in the queue of a batch system.
+    * ``"running"``: it takes tasks.
+    * ``"restarting"``: it was lost, and is being started again. Tasks that can run on no other host wait for it.
+    * ``"lost"``: it has been away for so long that such tasks fail. The attempts to restart it go on.
+    * ``"left out"``: its first start has failed.
+    * ``"stopped"``: the executor has ended.
+    """
