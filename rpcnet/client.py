@@ -402,6 +402,14 @@ class ClusterClient:
             return cast("Awaitable[Any]", caller_of(self._caller, pinned, self._host.config)(*args))
 
         call_node = node_caller(self._host.endpoint, target, call, processes)
+        nodes = self._all_workers(target)
+        results = await call_each(nodes, call_node, method=target.full_name, within=within, concurrency=concurrency)
+        if processes is None:
+            check_choice_was_not_needed(results)
+        return results
+
+    def _all_workers(self, target: Target) -> tuple[NodeInfo, ...]:
+        """Return every member that serves a method, or raise ``NoWorkers`` if this client cannot know them."""
         service_name, _ = target.name
         members = self._host.registry.snapshot()
         nodes = members.all_workers(service_name, target.where)
@@ -410,7 +418,4 @@ class ClusterClient:
             raise NoWorkers(
                 f"cannot call {target.full_name} on all workers: this client reaches no node of its cluster"
             )
-        results = await call_each(nodes, call_node, method=target.full_name, within=within, concurrency=concurrency)
-        if processes is None:
-            check_choice_was_not_needed(results)
-        return results
+        return nodes
