@@ -399,7 +399,8 @@ def test_file_names_of_tests_are_unique() -> None:
 
 
 def test_the_page_about_the_architecture_names_every_layer_and_only_files_that_exist() -> None:
-    named = set(re.findall(r"`([\w./]+)`", (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")))
+    pages = [ROOT / "docs" / "architecture.md", ROOT / "rpcnet" / "README.md"]
+    named = {name for page in pages for name in re.findall(r"`([\w./]+)`", page.read_text(encoding="utf-8"))}
     parts = {entry.partition(".")[2] for layer in LAYERS for entry in layer} - {"", "__main__", "_version"}
     assert [part for part in sorted(parts) if not {part, f"{part}/"} & named] == []
     paths = [name for name in sorted(named) if name.endswith(".py") or re.fullmatch("_.*/", name)]

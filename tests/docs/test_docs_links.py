@@ -18,6 +18,7 @@ DOCUMENTS = sorted(
         *(ROOT / "examples").rglob("*.md"),
         *(ROOT / "benchmarks").glob("*.md"),
         ROOT / "tests" / "README.md",
+        ROOT / "rpcnet" / "README.md",
     ]
 )
 

@@ -1,4 +1,4 @@
-"""The caller's record of a job, from its call to its end. "One job's route" in docs/architecture.md has a picture.
+"""The caller's record of a job, from its call to its end. "One job's route" in rpcnet/README.md has a picture.
 
 A *job* is a call that needs a *slot*: one of the limited number of calls of its method that a node runs concurrently.
 If no node has a free slot, the job waits at its caller in a *backlog* (``backlog.py``), until a node makes an *offer*:
