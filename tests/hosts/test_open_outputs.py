@@ -157,3 +157,42 @@ def test_a_database_that_stays_locked_fails_the_result_and_comes_with_its_journa
     assert (run.end(), (here / "data/db-journal").exists()) == ("", True)
     with contextlib.closing(sqlite3.connect(here / "data/db")) as database:
         assert database.execute("select x from t").fetchall() == [(1,)]
+
+
+def test_the_files_that_a_reader_leaves_beside_a_database_do_not_stop_the_next_round(here, run, worker):
+    worker.connect("wal")
+    for number in range(2):
+        worker.task(insert(number))
+        assert run.end() == ""
+        with contextlib.closing(sqlite3.connect("file:data/db?mode=ro", uri=True)) as reader:
+            assert reader.execute("select max(x) from t").fetchall() == [(number,)]
+        assert ((here / "data/db-wal").exists(), run.mirror.begin_round()) == (True, [])
+
+
+@pytest.mark.parametrize("kind", ["file", "delete", "wal"])
+def test_a_result_gets_a_file_that_a_later_task_never_stops_changing(here, run, worker, monkeypatch, kind):
+    """The later task may only end when the script has seen that result."""
+    if kind == "file":
+        worker.task("file = open('db', 'wb', 0); file.write(b'first 0')")
+        change = "file.seek(6); file.write(b'%d' % ({} % 10))"
+    else:
+        worker.connect(kind)
+        worker.task(insert(-1))
+        change = insert("{}")
+    worker.begin("pass")
+    numbers = itertools.count(1)
+
+    def change_before_each_request(frame):
+        number = next(numbers)
+        assert number < 100, "the result waits for good"
+        worker.run(change.format(number))
+        return frame
+
+    run.hosts["a"].on_frame = change_before_each_request
+    run.mirror.fetch_for_results(remote := run.mirror.remotes["a"])
+    run.hosts["a"].on_frame = bytes
+    assert (remote.receipt.moment > 0, remote.receipt.problem) == (True, "")
+    assert (here / "data/db").read_text().startswith("first") if kind == "file" else rows(here)[0] == -1
+    worker.end(change.format(107))
+    assert run.end() == ""
+    assert (here / "data/db").read_text() == "first 7" if kind == "file" else rows(here)[-1] == 107

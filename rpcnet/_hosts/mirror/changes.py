@@ -37,6 +37,8 @@ The rules of this file:
   Any other look reports everything.
 * An open file is not held back if a finished chunk has left it open, or has written it before a later chunk opened it
   again. Of an open SQLite database, only the main file is reported, and only in a committed state (``databases.py``).
+* If such a file keeps changing, it may never keep its stamp until it is fetched. So the look takes a *snapshot*: it
+  reads the file as any reader on the host could, and that content is reported and sent.
 * To save reading it twice, a new file is reported with ``UNREAD`` instead of its *digest*, the hash of its content. It
   can then only be fetched while its stamp is unchanged. If it keeps changing, like a log, the next look does read it.
 * The failure of a task casts doubt on every change that is not settled yet, because nobody knows which task has made
@@ -64,7 +66,7 @@ from .marks import Marks
 from .messages import Activity, Entry, Report, Used, Version
 from .replica import Replica
 from .stamps import OTHER, UNREAD, Stamp, let_a_tick_pass
-from .transfer import is_digest, send_file
+from .transfer import digest_of, is_digest, send_content, send_file
 from .tree import Tree
 
 _LAST_COMPARISON = 1.0
@@ -72,6 +74,8 @@ _LAST_COMPARISON = 1.0
 
 Only the files of a tmpfs are read, because they can change without a new stamp.
 """
+_MAX_SNAPSHOT_BYTES = 256 << 20
+"""The most bytes that the snapshots of one look keep in memory."""
 
 
 class Changes:
@@ -114,6 +118,9 @@ class Changes:
         """The names that finished chunks have left open for writing, each with whether it is open for reading too."""
         self._databases: dict[str, bool] = {}
         """The databases that results may need, each with whether its file was in a committed state."""
+        self._stamps: Mapping[str, Stamp | None] = {}
+        """The stamps of the changes that were due at the last look."""
+        self._snapshots: dict[str, bytes] = {}
         self._moving: set[int] = set()
         """The inodes of renamed files whose old names are reported, but whose new names are still held back."""
         self._problem: dict[str, Failure] = {}
@@ -291,6 +298,8 @@ class Changes:
     def _describe(self, tree: Tree, stamps: Mapping[str, Stamp | None], *, is_early: bool) -> None:
         """Sort the changed names into versions, deletions, errors and open files, and compute the needed digests."""
         before = self._versions
+        known = {name: version for name, version in before.items() if name not in self._snapshots}
+        self._snapshots = {}
         self._versions = {}
         self._deleted = set()
         self._failed = {}
@@ -299,12 +308,15 @@ class Changes:
         for name, stamp in stamps.items():
             if stamp is None:
                 self._deleted.add(name)
+            elif is_early and (snapshot := self._snapshot(tree, name, stamp)) is not None:
+                self._versions[name] = snapshot
             elif not self._databases.get(name, True):
                 self._failed[name] = CHANGED
-            elif name in before and before[name].stamp == stamp and before[name].digest != UNREAD:
-                self._versions[name] = before[name]  # It is unchanged since the last look.
+            elif name in known and known[name].stamp == stamp and known[name].digest != UNREAD:
+                self._versions[name] = known[name]  # It is unchanged since the last look.
             elif (ready := self._ready(tree, name, stamp, is_early=is_early)) is not None:
                 due[name] = ready
+        self._stamps = stamps
         let_a_tick_pass(due.values())  # so that any write after the reading below changes the stamp
         for name, stamp in due.items():
             # A new file is not read the first time that a look finds it; see `UNREAD` in the rules at the top.
@@ -318,6 +330,26 @@ class Changes:
                 self._versions[name] = self._version(tree, name, stamp, digest)
             except OSError as error:
                 self._failed[name] = failure_of(error)
+
+    def _snapshot(self, tree: Tree, name: str, stamp: Stamp) -> Version | None:
+        """Take a snapshot if results wait for a file, and it has changed again before the script could fetch it."""
+        is_awaited = stamp.is_file and (name in self._left_open or name in self._databases)
+        if not is_awaited or name in self._fresh or self._stamps.get(name, stamp) == stamp:
+            return None
+        if stamp.size + sum(map(len, self._snapshots.values())) > _MAX_SNAPSHOT_BYTES:
+            return None
+        let_a_tick_pass([stamp])  # so that any write which the snapshot misses changes the stamp
+        with contextlib.suppress(OSError):  # The usual way to read the file reports the error.
+            if name in self._databases:
+                content = databases.committed_content(tree.path_of(name))
+            else:
+                tree.clean_pages(name)
+                content = tree.content(name, stamp.size)
+            if content is not None:
+                version = self._version(tree, name, stamp.with_size(len(content)), digest_of(content))
+                self._snapshots[name] = content
+                return version
+        return None
 
     def _ready(self, tree: Tree, name: str, stamp: Stamp, *, is_early: bool) -> Stamp | None:
         """Return the stamp with which a name is reported now; None if it is held back or has failed."""
@@ -427,6 +459,9 @@ class Changes:
         """Send the contents of reported files to the script."""
         for name in names:
             version = self._versions[name]
+            if name in self._snapshots:
+                send_content(link, self._snapshots[name], version.mode)
+                continue
             # A file with a digest can be sent up to its reported length, even if it has grown since. An unread file
             # must be unchanged. `end` is the digest of what was sent, or else a description of the failure.
             end = send_file(link, tree, name, version.stamp, may_grow=version.digest != UNREAD)
@@ -445,6 +480,7 @@ class Changes:
                 self._replica.index.remove(name)
             else:
                 version = self._versions.pop(name)
+                self._snapshots.pop(name, None)
                 self._replica.index.add_output(name, Record(version.digest, script_stamp, version.stamp, version.mode))
                 self._replica.outputs.add(name)
         self.feed.forget_closings(except_for=self._pending)

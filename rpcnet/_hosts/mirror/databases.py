@@ -21,6 +21,7 @@ from .stamps import Stamp
 COMPANIONS = ("-journal", "-wal", "-shm")
 _HEADER = b"SQLite format 3\0"
 _SMALLEST_PAGE_BYTES = 512
+_LOCK_TIMEOUT = 0.1
 # The bytes that SQLite locks, as the offset and the length; see "Database File Format" and "WAL-mode File Format".
 _LOCKED_BY_COMMIT = (0x40000002, 510)
 _LOCKED_BY_CHECKPOINT = (121, 1)
@@ -29,6 +30,12 @@ _LOCKED_BY_CHECKPOINT = (121, 1)
 def database_of(name: str) -> str:
     """Return the database of which a name would be a companion, or else the name itself."""
     return name.rpartition("-")[0] if name.endswith(COMPANIONS) else name
+
+
+def is_leftover_of_reader(name: str, stamp: Stamp) -> bool:
+    """Return whether a file is a companion without any data, which a reader with ``mode=ro`` leaves behind."""
+    is_without_data = name.endswith("-shm") or (name.endswith("-wal") and not stamp.size)
+    return is_without_data and os.path.isfile(database_of(name))
 
 
 def may_be_database(stamp: Stamp) -> bool:
@@ -61,6 +68,21 @@ def checkpoint(path: str) -> bool:
         is_busy, frames, copied_frames = database.execute("pragma wal_checkpoint(passive)").fetchone()
         return not is_busy and bool(copied_frames == frames)
     return False
+
+
+def committed_content(path: str) -> bytes | None:
+    """Read a database like any other reader, for which a commit may have to wait. Return None if it stays locked."""
+    try:
+        import sqlite3  # noqa: PLC0415 - as in `checkpoint`
+    except ImportError:
+        return None
+    uri = f"{Path(path).as_uri()}?mode=rw"
+    with (
+        contextlib.suppress(sqlite3.Error, AttributeError),  # An old SQLite lacks `serialize`.
+        contextlib.closing(sqlite3.connect(uri, timeout=_LOCK_TIMEOUT, uri=True)) as database,
+    ):
+        return database.serialize()
+    return None
 
 
 def is_being_changed(path: str) -> bool:

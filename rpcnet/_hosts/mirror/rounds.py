@@ -416,7 +416,7 @@ class Mirror:
 
     def _left_behind(self, remote: Remote) -> list[str]:
         """Warn of the files that were still open on a lost host. Return a problem if it had disputed files."""
-        where = f"They are in {remote.place}, until the next run with that host fetches them"
+        where = f"They are in {remote.place}, until the next run with that host puts them aside"
         if names := list(map(self.project.shown, remote.open_files)):
             log.warning("%s was cut off with files that were still open. %s:%s", remote.host, where, listed(names))
         if names := list(map(self.project.shown, remote.disputed)):
@@ -588,7 +588,7 @@ class Mirror:
     def fetch_for_results(self, remote: Remote) -> None:
         """Fetch from a host while tasks run, until the files of its finished tasks are back, and renew its receipt.
 
-        A later task may keep changing an *awaited* file, such as the database of its worker. Then the results wait.
+        A later task may lock an *awaited* file, such as its database, or keep changing a large one. Then results wait.
         That ends at the latest when the executor pauses the host, because too many of its results are waiting.
         """
         moment = self.ledger.now()

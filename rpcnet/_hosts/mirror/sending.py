@@ -44,10 +44,10 @@ from typing import TypeAlias
 
 from rpcnet._hosts.project import Project, parents_of
 
-from . import system
+from . import databases, system
 from .appends import Ends
 from .decisions import Base
-from .failures import Failure, listed
+from .failures import Cause, Failure, listed
 from .feed import Feed, Sight
 from .in_place import HostsInPlace, OutputsInPlace, unfinished_files
 from .ledger import Ledger
@@ -242,6 +242,9 @@ class _Transfer:
                     stamps = self._send_ends(remote, tree, stamps)
                 if stamps:
                     failed |= self._store(remote, tree, stamps)
+        for name in failed.keys() & stamps.keys():
+            if failed[name].cause in (Cause.HELD, Cause.LOCKED) and databases.is_leftover_of_reader(name, stamps[name]):
+                del failed[name]  # A worker has the database open, and keeps its own version of this file.
         return failed
 
     def _send_ends(self, remote: Remote, tree: Tree, stamps: Mapping[str, Stamp]) -> dict[str, Stamp]:

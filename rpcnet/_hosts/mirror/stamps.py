@@ -55,6 +55,10 @@ class Stamp(str):
     def of_link(cls, target: str) -> Stamp:
         return cls(_LINK + os.fsencode(target).hex())
 
+    def with_size(self, size: int) -> Stamp:
+        """Return the stamp of a regular file with another size."""
+        return Stamp(f"{size} {self.partition(' ')[2]}")
+
     @property
     def is_file(self) -> bool:
         return " " in self

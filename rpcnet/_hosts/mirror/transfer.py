@@ -11,12 +11,13 @@ describes the failure instead of the digest. So a bad file does not hold up the 
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator
 
 from xxhash import xxh3_128
 
 from .failures import Cause, Failure, Refused, failure_of
-from .link import Link
+from .link import RECORD_BYTES, Link
 from .stamps import Stamp
 from .tree import Tree
 
@@ -37,7 +38,21 @@ def send_file(link: Link, tree: Tree, name: str, stamp: Stamp, count: Count = bo
     The file fails if it no longer has ``stamp``, a summary of its ``stat``. With ``may_grow``, a file that was only
     appended to is sent with its earlier length.
     """
-    records = tree.read(name, stamp, may_grow=may_grow)  # Yields the records in the order of the format above.
+    return _send(link, tree.read(name, stamp, may_grow=may_grow), count)
+
+
+def send_content(link: Link, content: bytes, mode: int) -> None:
+    """Send a file that has been read already."""
+    blocks = (content[start : start + RECORD_BYTES] for start in range(0, len(content), RECORD_BYTES))
+    _send(link, itertools.chain([b"%d" % mode], blocks, [b"", digest_of(content).encode()]), bool)
+
+
+def digest_of(content: bytes) -> str:
+    return xxh3_128(content).hexdigest()
+
+
+def _send(link: Link, records: Iterator[bytes], count: Count) -> str:
+    """Send the records of a file, which come in the order of the format above, and return the last."""
     try:
         count(0)  # lets the caller give up before anything is read
         link.write(next(records))

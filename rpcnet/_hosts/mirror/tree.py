@@ -366,6 +366,11 @@ class Tree:
             return digest.decode()
         return DIRECTORY if stamp.is_directory else stamp
 
+    def content(self, name: str, size: int) -> bytes:
+        """On a host: return up to ``size`` bytes of a file, even if it changes meanwhile."""
+        with open(self._open(name), "rb") as file:
+            return file.read(size)
+
     def clean_pages(self, name: str) -> None:
         """Flush a file that may be mapped into memory, so that the next write through the map changes its stamp."""
         is_open_read_write = self._open_for_writing.get(self.path_of(name), False)
