@@ -147,6 +147,18 @@ def _imported_by(call: ast.Call) -> Iterator[str]:
     match call:
         case ast.Call(
             func=ast.Name(id="import_module" | "__import__") | ast.Attribute(attr="import_module"),
-            args=[ast.Constant(value=str(name)), *_],
+            args=[name, *others],
         ):
-            yield name.partition(".")[0]
+            # A relative name begins with a dot. Its package is the second argument.
+            packages = [*others[:1], *(keyword.value for keyword in call.keywords if keyword.arg == "package")]
+            yield from filter(None, map(_top_level_of, [name, *packages]))
+
+
+def _top_level_of(name: ast.expr) -> str:
+    """Return the first part of a module's name, such as ``plugins`` for ``f"plugins.{kind}"``; empty if unknown."""
+    match name:
+        case ast.Constant(value=str(text)):
+            return text.partition(".")[0]
+        case ast.JoinedStr(values=[ast.Constant(value=str(text)), *_]) | ast.BinOp(left=ast.Constant(value=str(text))):
+            return text.partition(".")[0] if "." in text else ""
+    return ""

@@ -96,6 +96,10 @@ def test_a_package_is_copied_whole_but_without_data_hidden_files_or_environments
         "def task():\n    import os, \\\n        first",
         "try:\n    from first import (\n        name)\nexcept ImportError: ...",
         "importlib.import_module('first.part')",
+        "importlib.import_module(f'first.{name}')",
+        "importlib.import_module('first.' + name)",
+        "importlib.import_module('.' + name, 'first')",
+        "importlib.import_module(f'.{name}', package='first'), importlib.import_module(f'passwords{name}')",
         "\ufeff__import__('first')",
     ],
 )
