@@ -103,3 +103,29 @@ def test_only_whole_strings_of_a_pickle_are_translated(monkeypatch, seed):
 def test_translate_text_is_a_flag_of_a_mirror(options):
     with pytest.raises(rpcnet.ConfigError, match="translate_text"):
         ClusterExecutor(hosts=["localhost"], **options)
+
+
+@slow
+@pytest.mark.parametrize("option", ["include", "mirror"])
+def test_a_path_that_a_module_derives_from_its_file_holds_until_the_script_really_changes_it(run, project, option):
+    (project / "config.py").write_text("from settings import DATA as PATH\nTEXT = str(PATH)\n")
+    program = f"""
+        import config
+
+        def override(path):
+            config.PATH = path
+            config.TEXT = str(path)
+
+        def read():
+            return os.listdir(config.PATH), os.listdir(config.TEXT)
+
+        with ClusterExecutor(1, hosts=[far("m1")], {option}=["data"]) as pool:
+            original = config.PATH
+            assert pool.submit(read).result() == (["in"], ["in"])
+            (OUTSIDE / "empty").mkdir()
+            override(OUTSIDE / "empty")
+            assert pool.submit(read).result() == ([], [])
+            override(original)
+            assert pool.submit(read).result() == (["in"], ["in"])
+    """
+    assert run(program) == ""

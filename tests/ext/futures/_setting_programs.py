@@ -43,7 +43,13 @@ class Settings:
             setattr(self, name, value)
 class Flags:
     verbose = False
+class Client:
+    pid = None
+    def connect(self):
+        self.pid = self.pid or os.getpid()
+        return self.pid
 settings = Settings()
+client = Client()
 def configure(output):
     global OUTPUT
     OUTPUT = Path(output)
@@ -141,6 +147,7 @@ CHANGES = {
     "function": "config.configure('elsewhere')",
     "loop": "for name, value in {'LIMIT': 2, 'OUTPUT': 'x'}.items():\n    setattr(config, name, value)",
     "local name": "def change(module):\n    module.LIMIT += 1\nchange(config)",
+    "alias": "def main():\n    options = config.settings\n    options.debug = 3\nmain()",
     "local import": "def main():\n    import PKG.config as c\n    c.OUTPUT = 'main'\nmain()",
     "patch": "SUFFIX = '!'\ntools.helper = lambda: 'patched' + SUFFIX",
     "large": "config.NAMES.extend(range(60_000))",
@@ -158,6 +165,12 @@ LIST = "print([run(f, ['tea']) for f in (steps.registered, steps.subclasses, ste
 SCRIPTS = {
     **{name: f"{START}{READ}{change}\n{READ}" for name, change in CHANGES.items()},
     **{name: f"{START}{addition}\n{LIST}" for name, addition in ADDITIONS.items()},
+    "lazy value behind an alias": f"""{START}import os
+def work(_):
+    client = config.client
+    return client.connect() == os.getpid()
+config.client.connect()
+print(run(work, [0]))""",
     "emptied registry": f"{START}steps.REGISTRY.clear()\n{LIST}",
     "rounds": f"{START}for config.LIMIT in 1, 2, 0:\n    {READ}",
     "set before the import": f"{START}config.LIMIT = 4\nimport PKG.derived\nprint(run(PKG.derived.double, [0]))",

@@ -71,3 +71,50 @@ def test_a_task_that_runs_again_has_the_settings_of_its_submission(tmp_path):
     (tmp_path / "script.py").write_text(OUT_OF_ORDER)
     output = subprocess.check_output([sys.executable, "script.py"], cwd=tmp_path, text=True)
     assert output.splitlines() == ["(0, {}) (5, {'size': 5})", "(0, {})"]
+
+
+WITH_ITS_POOL = """
+from rpcnet.ext.futures import ClusterExecutor
+
+pool = None
+
+def start():
+    global pool
+    pool = ClusterExecutor(1)
+
+class Job:
+    def work(self):
+        return 5
+
+    def run(self):
+        return pool.submit(self.work).result()
+"""
+
+
+def test_the_executor_in_a_variable_of_a_module_is_no_setting(tmp_path):
+    (tmp_path / "app.py").write_text(WITH_ITS_POOL)
+    (tmp_path / "script.py").write_text("import app\napp.start()\nprint(app.Job().run())\napp.pool.shutdown()\n")
+    done = subprocess.run([sys.executable, "script.py"], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.stdout, done.stderr) == ("5\n", "")
+
+
+WITH_MEMMAP = """
+import joblib, numpy
+import config
+from rpcnet.ext.futures import ClusterExecutor
+
+def write(index):
+    config.OUTPUT[index] = 1
+
+config.OUTPUT = numpy.memmap("output", int, "w+", shape=3)
+with ClusterExecutor(1) as pool:
+    joblib.Parallel(2, pool.joblib_backend())(joblib.delayed(write)(index) for index in range(2))
+    pool.submit(write, 2).result()
+print(config.OUTPUT)
+"""
+
+
+def test_only_the_jobs_of_joblib_write_to_a_memmap_in_a_setting(tmp_path):
+    (tmp_path / "config.py").write_text("OUTPUT = None\n")
+    (tmp_path / "script.py").write_text(WITH_MEMMAP)
+    assert subprocess.check_output([sys.executable, "script.py"], cwd=tmp_path, text=True) == "[1 1 0]\n"

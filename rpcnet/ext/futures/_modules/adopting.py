@@ -5,6 +5,8 @@ The rules of this file:
 * A worker undoes a setting when a chunk arrives without it. So a task sees the values of its own submission, in
   whichever order the tasks run.
 * A value is loaded once, and not for each task. Like all state of a module, it keeps the changes that tasks make.
+* A path that a module derives from its ``__file__`` is another path on a host. It stays, unless the script's value
+  names another file.
 * Most scripts import their modules first, and set variables afterwards. So values are assigned after the task has been
   loaded, unless the script has done it the other way round.
 """
@@ -19,11 +21,12 @@ from functools import partial
 from types import FunctionType
 from typing import Any, NamedTuple
 
+from rpcnet._services import layout
 from rpcnet.ext.futures._pickles import Pickle
 from rpcnet.ext.futures._script import scopes, streams
 from rpcnet.ext.futures._script.hooks import with_complete_classes
 
-from .sending import Changes, Setting
+from .sending import Changes, Setting, described_path
 from .uses import Place
 from .writes import MISSING, is_container
 
@@ -59,7 +62,9 @@ class Adopter:
         for place in reversed(list(self._undo)):
             if digests.get(place) != self._values[place].digest:
                 self._undo.pop(place)()
-        in_order = sorted(zip(changes.settings, pickles, strict=True), key=lambda pair: not pair[0].precedes_imports)
+        needed = [pair for pair in zip(changes.settings, pickles, strict=True) if not self._has_own_path(pair[0])]
+        self._changes = changes._replace(settings=tuple(setting for setting, _ in needed))
+        in_order = sorted(needed, key=lambda pair: not pair[0].precedes_imports)
         early = [pair for pair in in_order if pair[0].precedes_imports]
         for setting, pickled in early:
             self._load(setting, pickled, before_load)
@@ -83,6 +88,15 @@ class Adopter:
         for setting in self._changes.settings:
             if setting.is_final and setting.place is not None:
                 self._undo.pop(setting.place, None)
+
+    def _has_own_path(self, setting: Setting) -> bool:
+        """Return whether a setting is a path, and the module has computed this host's version of that very path."""
+        if not setting.path or setting.place is None or setting.place in self._undo or layout.current is None:
+            return False
+        importlib.import_module(setting.place.module)
+        own_value = setting.place.value()
+        directories = filter(None, (layout.current.copy, layout.current.tree))
+        return any(described_path(own_value, below=directory) == setting.path for directory in directories)
 
     def _load(self, setting: Setting, pickled: Pickle, before_load: Callable[[], object]) -> None:
         known = self._values.get(setting.place)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import sys
+from concurrent.futures import Executor
 from contextlib import suppress
 from functools import lru_cache
+from pathlib import PosixPath
 from types import CodeType
 from typing import Any, NamedTuple
 
@@ -37,6 +39,8 @@ class Setting(NamedTuple):
     precedes_imports: bool = False
     is_final: bool = False
     """Whether the variable belongs to the initializer from now on."""
+    path: bytes = b""
+    """The result of :func:`described_path` for the value."""
 
 
 class Changes(NamedTuple):
@@ -57,6 +61,9 @@ class _ValuePickler(TaskPickler):
         self._open_definitions.append(None)
         return super().pickled(value)
 
+    def _counted_bytes(self, buffer: Any) -> int:
+        return len(buffer)  # A worker copies a setting into its memory, even from a file.
+
 
 class Settings:
     """Finds the changes for the tasks of one executor. Any thread may use it."""
@@ -75,7 +82,7 @@ class Settings:
         """
         while (uses := self._uses_of(contents)) is not None:
             size = len(contents.imported), len(contents.code)
-            changes, pickles = _collect(uses, contents, is_initializer=contents is self._initializer)
+            changes, pickles = _collect(uses, contents, in_files=in_files, is_initializer=contents is self._initializer)
             if size == (len(contents.imported), len(contents.code)):  # Otherwise the settings may use further settings.
                 pickles = [pickled.captured(in_files=in_files).for_sending(in_files=in_files) for pickled in pickles]
                 return changes if any(changes) else None, pickles, uses.modules
@@ -116,7 +123,7 @@ def _lists_subclasses(code: CodeType) -> bool:
     return "__subclasses__" in names_in(code)
 
 
-def _collect(uses: Uses, contents: Contents, *, is_initializer: bool) -> tuple[Changes, list[Pickle]]:
+def _collect(uses: Uses, contents: Contents, *, in_files: bool, is_initializer: bool) -> tuple[Changes, list[Pickle]]:
     settings: list[Setting] = []
     pickles: list[Pickle] = []
     unsent: list[Default] = []
@@ -129,13 +136,15 @@ def _collect(uses: Uses, contents: Contents, *, is_initializer: bool) -> tuple[C
         is_final = variable.writer is Writer.INITIALIZER
         if value is MISSING or _equals(value, variable.default) or (is_final and not is_initializer):
             continue
-        pickled = _pickled(variable, value, contents)
+        if issubclass(type(value), Executor):
+            continue  # A pool belongs to its process. It is only reached through the code that submits the tasks.
+        pickled = _pickled(variable, value, contents, in_files=in_files)
         # An initializer that assigns to a large variable loads that value itself.
         if pickled is not None and not (is_final and pickled.size >= SHARED_BYTES):
             pickles.append(pickled)
-            settings.append(
-                Setting(place, digest_of(pickled), variable.is_in_place, variable.precedes_imports, is_final)
-            )
+            digest = digest_of(pickled)
+            path = described_path(value)
+            settings.append(Setting(place, digest, variable.is_in_place, variable.precedes_imports, is_final, path))
         elif variable.default is not MISSING and variable.default != {} and not is_final:  # `{}` is likely a cache.
             unsent.append(Default(place.module, place.path[-1], variable.default))
     streamed: dict[int, Place] = {}
@@ -147,6 +156,16 @@ def _collect(uses: Uses, contents: Contents, *, is_initializer: bool) -> tuple[C
             contents.generators[serial] = generator
             streamed[serial] = place
     return Changes(tuple(uses.plugins), tuple(settings), tuple(streamed.items()), tuple(unsent)), pickles
+
+
+def described_path(value: Any, *, below: str = "") -> bytes:
+    """Return the class and the text of an absolute path, without the directory ``below``; empty for any other value.
+
+    The result is not a ``str``, which a host would take for a path that the task uses.
+    """
+    if type(value) not in (str, PosixPath) or not str(value).startswith(f"{below}/"):
+        return b""
+    return f"{type(value).__name__} {str(value).removeprefix(below)}".encode(errors="surrogatepass")
 
 
 def _subclasses(bases: list[type]) -> list[type]:
@@ -168,7 +187,7 @@ def _equals(value: object, default: object) -> bool:
     return False
 
 
-def _pickled(variable: Variable, value: Any, contents: Contents) -> Pickle | None:
+def _pickled(variable: Variable, value: Any, contents: Contents, *, in_files: bool) -> Pickle | None:
     """Return the pickle of a setting; None if the variable is left to the workers.
 
     Raises:
@@ -179,7 +198,7 @@ def _pickled(variable: Variable, value: Any, contents: Contents) -> Pickle | Non
     if variable.is_in_place and getattr(value, "__code__", None) is SINGLE_DISPATCH_CODE:
         value = dict(value.registry)
     try:
-        return despite_annotations(_ValuePickler(contents).pickled, value)
+        return despite_annotations(_ValuePickler(contents, in_files=in_files).pickled, value)
     except Exception as error:
         if not variable.is_needed:
             return None

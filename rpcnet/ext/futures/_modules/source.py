@@ -48,6 +48,8 @@ class Body:
     effects: list[Effect] = attrs.field(factory=list)
     locals: set[str] = attrs.field(factory=set)
     """The names that do not refer to globals."""
+    aliases: dict[str, Chain] = attrs.field(factory=dict)
+    """The variables that are only assigned once, and a dotted name, as in ``options = config.OPTIONS``."""
     first_parameter: str | None = None
     """In a method, this is ``self`` or ``cls``."""
     imports: dict[str, tuple[str, Chain]] = attrs.field(factory=dict)
@@ -110,14 +112,19 @@ def _body_of(function: _Function, first_line: int) -> Body:
     parameters = [*function.args.posonlyargs, *function.args.args]
     body = Body(first_parameter=parameters[0].arg if parameters else None)
     declared_globals: set[str] = set()
+    bindings = Counter[str]()
+    aliases: dict[str, Chain] = {}
     for node in ast.walk(function):
         if isinstance(node, ast.arg):
-            body.locals.add(node.arg)
+            bindings[node.arg] += 1
         elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-            body.locals.add(node.id)
+            bindings[node.id] += 1
         elif isinstance(node, ast.Global):
             declared_globals.update(node.names)
-    body.locals -= declared_globals
+        elif isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name):
+            aliases[node.targets[0].id] = _chain(node.value)
+    body.locals = bindings.keys() - declared_globals
+    body.aliases = {name: aliases[name] for name in body.locals if aliases.get(name) and bindings[name] == 1}
     _read(function.body if isinstance(function.body, list) else [function.body], body, first_line, is_top_level=False)
     return body
 

@@ -4,8 +4,8 @@
 The rules of this file:
 
 * A lookup runs no code of the application, such as a property.
-* A name is only followed if it is a global, an import, or ``self`` in a method whose object is known. So a write
-  through a local variable is missed.
+* A name is only followed if it is a global, an import, ``self`` in a method whose object is known, or an alias of one
+  of these. So a write through any other local variable is missed.
 * The code of libraries is not read.
 """
 
@@ -177,7 +177,7 @@ class Writes:
         for effect in visit.body.effects:
             if effect.action is Action.READS and not self._follows_references:
                 continue
-            owner, value = self._look_up(visit, effect.chain)
+            owner, value = self._look_up(visit, _without_alias(effect, visit.body))
             if effect.action is Action.READS and type(value) is ModuleType:
                 self.whole_modules.add(id(value))
             if self._note_write(visit, effect, owner, value):
@@ -254,6 +254,13 @@ class Writes:
             for name in "__new__", "__init__":
                 hook = attribute_of(type(value), name)
                 self._note_function(getattr(hook, "__func__", hook), value, line)
+
+
+def _without_alias(effect: Effect, body: Body) -> Chain:
+    """Return the chain of an effect, with an alias at its start replaced by what the alias stands for."""
+    first, *rest = effect.chain
+    is_definition = effect.action is Action.ASSIGNS and not rest
+    return effect.chain if is_definition or first not in body.aliases else (*body.aliases[first], *rest)
 
 
 def _is_changed_by(value: object, method: str) -> bool:
