@@ -1,7 +1,8 @@
 """The cases of ``cliffs.py`` for ``scatter``, streams of requests and files.
 
 Loopback carries larger packets than a network, which favours QUIC. To measure files with an MTU of 1500, as root:
-``unshare -nm sh -c 'mount -t sysfs sysfs /sys; ip link set lo mtu 1500 up; python benchmarks/cliffs.py --only file'``.
+``unshare -nm sh -c 'mount -t sysfs sysfs /sys; ip link set lo mtu 1500 up;
+python benchmarks/calls/cliffs.py --only file'``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""``benchmarks/application.py`` runs each candidate, checks tokens and responses, and compares the right cases."""
+"""``benchmarks/calls/application.py`` runs each candidate, checks tokens and responses, and compares correctly."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks/calls"))
 
 import application
 from application import CANDIDATES, NEEDS, Case, Search, Turn

@@ -1,4 +1,4 @@
-"""``benchmarks/boutique.py`` runs each candidate, notices wrong responses, and compares the right rows."""
+"""``benchmarks/calls/boutique.py`` runs each candidate, notices wrong responses, and compares the right rows."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks/calls"))
 
 import boutique
 from boutique import CANDIDATES, COLUMNS, Candidate, Turn

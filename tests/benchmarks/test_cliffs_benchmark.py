@@ -1,4 +1,4 @@
-"""``benchmarks/cliffs.py`` alternates the turns of a case, compares their medians, and can run every case."""
+"""``benchmarks/calls/cliffs.py`` alternates the turns of a case, compares their medians, and can run every case."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks/calls"))
 
 import cliffs
 from cliff_cases.case import Case, Row

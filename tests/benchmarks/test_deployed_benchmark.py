@@ -1,4 +1,4 @@
-"""``benchmarks/deployed.py`` compares rpcnet with gRPC under the same layers, and both check the token."""
+"""``benchmarks/calls/deployed.py`` compares rpcnet with gRPC under the same layers, and both check the token."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks/calls"))
 
 import deployed
 from deployed import CANDIDATES, CELLS, ROWS

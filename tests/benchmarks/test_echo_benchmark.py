@@ -1,4 +1,4 @@
-"""``benchmarks/echo.py`` runs rpcnet in both loops, and does not need the Rust crate."""
+"""``benchmarks/calls/echo.py`` runs rpcnet in both loops, and does not need the Rust crate."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks/calls"))
 
 import echo
 

@@ -1,4 +1,4 @@
-"""``benchmarks/farm.py`` compares with the right ideal, and counts only valid runs. Dask is not installed here."""
+"""``benchmarks/jobs/farm.py`` compares with the right ideal, and counts only valid runs. Dask is not installed here."""
 
 import subprocess
 import sys
@@ -31,6 +31,6 @@ def test_traffic_is_judged_by_its_mean_latency():
 def test_the_benchmark_prints_its_table_and_draws_each_job(tmp_path):
     options = ["--candidates=rpcnet", "--only=mixture", "--rounds=1", "--jobs=4", "--plot", tmp_path / "farm.svg"]
     assert "| 8, 1, 2 slow, 4 late | " in subprocess.check_output(
-        [sys.executable, BENCHMARKS / "farm.py", *options], text=True
+        [sys.executable, BENCHMARKS / "jobs/farm.py", *options], text=True
     )
     assert (tmp_path / "farm.svg").read_text("utf-8").count("<rect") == 1 + 2 * 4

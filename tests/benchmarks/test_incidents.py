@@ -1,4 +1,4 @@
-"""The incidents of ``benchmarks/incidents.py`` stay within their targets."""
+"""The incidents of ``benchmarks/failures/incidents.py`` stay within their targets."""
 
 from __future__ import annotations
 

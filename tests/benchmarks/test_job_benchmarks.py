@@ -1,4 +1,4 @@
-"""``benchmarks/links.py`` compares with the right ideal, and the benchmarks of jobs run, without their peers."""
+"""``benchmarks/jobs/links.py`` compares with the right ideal, and the benchmarks of jobs run, without their peers."""
 
 import subprocess
 import sys
@@ -32,7 +32,7 @@ def test_real_jobs_are_verified_and_their_bytes_counted(candidate):
     pytest.importorskip("pandas")
     options = [f"--candidates={candidate}", "--only=arrays", "--rounds=0", "--jobs=2"]
     ran = subprocess.run(
-        [sys.executable, BENCHMARKS / "jobs.py", *options], capture_output=True, text=True, check=False
+        [sys.executable, BENCHMARKS / "jobs/jobs.py", *options], capture_output=True, text=True, check=False
     )
     if "network namespace" in ran.stderr:
         pytest.skip(ran.stderr)
@@ -45,7 +45,7 @@ def test_real_jobs_are_verified_and_their_bytes_counted(candidate):
 def test_sleeping_jobs_are_no_faster_than_their_ideal():
     options = ["--candidates=start_workers", "--workers=2", "--rounds=1", "--jobs=20"]
     ran = subprocess.run(
-        [sys.executable, BENCHMARKS / "many_workers.py", *options], capture_output=True, text=True, check=False
+        [sys.executable, BENCHMARKS / "jobs/many_workers.py", *options], capture_output=True, text=True, check=False
     )
     assert ran.returncode == 0, ran.stderr
     assert 0 < int(ran.stdout.partition("| 2 | 200 | ")[2].split()[0]) <= 200
@@ -56,7 +56,7 @@ def test_sleeping_jobs_are_no_faster_than_their_ideal():
 @pytest.mark.parametrize(("replacements", "unit", "rows"), [(0, "MiB", 6), (3, "tasks/s", 3)])
 def test_the_start_of_each_pool_is_measured(replacements, unit, rows):
     options = ["--workers=1", "--rounds=1", f"--replace={replacements}"]
-    output = subprocess.check_output([sys.executable, BENCHMARKS / "pool_start.py", *options], text=True)
+    output = subprocess.check_output([sys.executable, BENCHMARKS / "jobs/pool_start.py", *options], text=True)
     assert output.count(unit) == rows
 
 
@@ -64,6 +64,6 @@ def test_the_start_of_each_pool_is_measured(replacements, unit, rows):
 @pytest.mark.skipif(sys.platform != "linux", reason="benchmarks need Linux")
 def test_the_memory_is_measured_with_a_file_that_the_transcoding_example_accepts():
     options = ["--megabytes=1", "--items=10"]
-    output = subprocess.check_output([sys.executable, BENCHMARKS / "farm_memory.py", *options], text=True)
+    output = subprocess.check_output([sys.executable, BENCHMARKS / "jobs/farm_memory.py", *options], text=True)
     rows = [line.partition(": caller ")[0] for line in output.splitlines()]
     assert rows == ["file of 0 MB", "file of 1 MB", "1 items", "10 items"]

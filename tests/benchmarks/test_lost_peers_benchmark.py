@@ -1,4 +1,4 @@
-"""``benchmarks/lost_peers.py`` times the end of calls on the side that is left."""
+"""``benchmarks/failures/lost_peers.py`` times the end of calls on the side that is left."""
 
 import re
 import subprocess
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-PROGRAM = Path(__file__).parents[2] / "benchmarks/lost_peers.py"
+PROGRAM = Path(__file__).parents[2] / "benchmarks/failures/lost_peers.py"
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""How ``benchmarks/overload.py`` counts calls, and how its results get into the docs."""
+"""How ``benchmarks/failures/overload.py`` counts calls, and how its results get into the docs."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks/failures"))
 
 import overload
 

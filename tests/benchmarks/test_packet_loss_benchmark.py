@@ -1,4 +1,4 @@
-"""``benchmarks/packet_loss.py`` times calls on a path that loses packets."""
+"""``benchmarks/failures/packet_loss.py`` times calls on a path that loses packets."""
 
 import re
 import subprocess
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-PROGRAM = Path(__file__).parents[2] / "benchmarks/packet_loss.py"
+PROGRAM = Path(__file__).parents[2] / "benchmarks/failures/packet_loss.py"
 
 
 @pytest.mark.release

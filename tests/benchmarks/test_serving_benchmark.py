@@ -1,4 +1,4 @@
-"""``benchmarks/serving.py`` counts only right responses, and compares medians. Its peers are not installed here."""
+"""``benchmarks/models/serving.py`` counts only right responses, and compares medians. Its peers are not installed."""
 
 from __future__ import annotations
 
@@ -49,6 +49,6 @@ def test_a_short_run_prints_the_tables_and_draws_the_plot(tmp_path):
     if subprocess.call(["unshare", "--net", "true"]):
         pytest.skip("it cannot create a network namespace")
     options = ["--candidates=rpcnet", "--workloads", "batch-1", "burst-8", "--rounds=1", "--seconds=0.1"]
-    command = [sys.executable, BENCHMARKS / "serving.py", *options, "--plot", tmp_path / "plot.svg"]
+    command = [sys.executable, BENCHMARKS / "models/serving.py", *options, "--plot", tmp_path / "plot.svg"]
     assert subprocess.check_output(command, text=True).count("| 100 words, 8 | ") == 2
     assert "100 words, 8" in (tmp_path / "plot.svg").read_text()

@@ -11,5 +11,5 @@ import pytest
 @pytest.mark.release
 @pytest.mark.skipif(sys.platform == "win32", reason="needs worker processes")
 def test_loading_stops_in_every_row():
-    script = Path(__file__).parents[2] / "benchmarks/several_models.py"
+    script = Path(__file__).parents[2] / "benchmarks/models/several_models.py"
     subprocess.run([sys.executable, script, "--patience", "60"], check=True, timeout=500)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-PROGRAM = Path(__file__).resolve().parents[2] / "benchmarks" / "slow_motion.py"
+PROGRAM = Path(__file__).resolve().parents[2] / "benchmarks" / "clusters/slow_motion.py"
 
 
 @pytest.mark.release

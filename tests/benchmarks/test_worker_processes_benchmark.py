@@ -1,4 +1,4 @@
-"""``benchmarks/worker_processes.py`` runs each of its parts, and labels the figures that it computes."""
+"""``benchmarks/models/worker_processes.py`` runs each of its parts, and labels the figures that it computes."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks/models"))
 
 import worker_processes
 from worker_processes import Layout, Turn, Workload

@@ -1,4 +1,4 @@
-"""A node that serves calls while its port is flooded with garbage; for the test and for ``benchmarks/flood.py``.
+"""A node that serves calls while its port is flooded with garbage; for the test and ``benchmarks/failures/flood.py``.
 
 The rules of this file:
 

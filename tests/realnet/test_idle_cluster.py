@@ -1,7 +1,8 @@
 """Many nodes on one host: they start together, are idle, and five of them are killed. ``make test-net``.
 
 Their traffic, CPU time and detection times are measured and shown, not asserted: they depend on the machine and on its
-other load. ``benchmarks/idle_cluster.py`` is the measurement; run by hand it observes the cluster for a minute.
+other load. ``benchmarks/clusters/idle_cluster.py`` is the measurement; run by hand it observes the cluster for a
+minute.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-PROGRAM = Path(__file__).resolve().parents[2] / "benchmarks" / "idle_cluster.py"
+PROGRAM = Path(__file__).resolve().parents[2] / "benchmarks" / "clusters/idle_cluster.py"
 IDLE = ("--seconds", "20", "--settle", "5")
 TIMEOUT = 600
 

@@ -1,9 +1,9 @@
 """Real host failures: one process per network namespace, isolated, lossy, paused or killed. ``make test-net``.
 
 Everything here is real: processes, sockets, the kernel's bridge and packet filter. So tests only assert that something
-happens within a generous limit; the timing guarantees of the protocol are checked by ``benchmarks/idle_cluster.py``
-and in virtual time. Where a scenario would take long, its members have the profile ``local``: tolerated pauses of 2 s
-instead of 5, and a probe every half second instead of one per second.
+happens within a generous limit; the timing guarantees of the protocol are checked by
+``benchmarks/clusters/idle_cluster.py`` and in virtual time. Where a scenario would take long, its members have the
+profile ``local``: tolerated pauses of 2 s instead of 5, and a probe every half second instead of one per second.
 
 The tests mostly wait, so four run in parallel, each with two scenarios: a long one and a short one.
 """

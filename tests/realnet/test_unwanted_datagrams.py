@@ -1,7 +1,7 @@
 """Datagrams from unknown sources: garbage faster than it can be processed, and handshakes that are never completed.
 
-Two cores can sustain the rate of garbage in these tests; ``benchmarks/flood.py`` sends 100,000 datagrams a second for
-ten seconds while a thousand calls a second are served, and prints the results.
+Two cores can sustain the rate of garbage in these tests; ``benchmarks/failures/flood.py`` sends 100,000 datagrams a
+second for ten seconds while a thousand calls a second are served, and prints the results.
 """
 
 from __future__ import annotations

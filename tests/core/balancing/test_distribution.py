@@ -10,7 +10,7 @@ import pytest
 
 pytestmark = pytest.mark.medium
 
-MODEL: dict[str, Any] = runpy.run_path(str(Path(__file__).parents[3] / "benchmarks" / "distribution.py"))
+MODEL: dict[str, Any] = runpy.run_path(str(Path(__file__).parents[3] / "benchmarks" / "failures/distribution.py"))
 PLAN = MODEL["Plan"](workers=40, clients=8, seconds=60.0)
 
 

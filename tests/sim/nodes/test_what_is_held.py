@@ -1,7 +1,8 @@
 """The memory of nodes does not grow with the number of calls, or of nodes that came and went.
 
-``benchmarks/soak.py`` checks the same for half an hour, in processes, whose memory has no known owner. Here objects
-are counted: those of rpcnet and of its QUIC engine by their classes, and everything else by the blocks it takes.
+``benchmarks/failures/soak.py`` checks the same for half an hour, in processes, whose memory has no known owner. Here
+objects are counted: those of rpcnet and of its QUIC engine by their classes, and everything else by the blocks it
+takes.
 """
 
 from __future__ import annotations

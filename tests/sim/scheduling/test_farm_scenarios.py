@@ -1,4 +1,4 @@
-"""The scenarios of ``benchmarks/farm.py`` in virtual time, with nothing set in the callers."""
+"""The scenarios of ``benchmarks/jobs/farm.py`` in virtual time, with nothing set in the callers."""
 
 import runpy
 from pathlib import Path

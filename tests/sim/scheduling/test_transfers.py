@@ -1,4 +1,4 @@
-"""Transfers overlap with work, and a job that has travelled early still runs once. See ``benchmarks/links.py``."""
+"""Transfers overlap with work, and a job that has travelled early still runs once. See ``benchmarks/jobs/links.py``."""
 
 import runpy
 from contextlib import suppress
