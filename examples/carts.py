@@ -1,4 +1,8 @@
-"""Shopping carts in memory, which are saved to SQLite before their keys move: ``rpcnet run examples.carts:Carts``."""
+"""Shopping carts in memory, which are saved to SQLite before their keys move: ``rpcnet run examples.carts:Carts``.
+
+A node only opens carts while it is writable. With three nodes, give all of them the strategy ``StaticQuorum(2)``, so
+that they become writable again without an operator when a partition has ended.
+"""
 
 import json
 import logging

@@ -14,6 +14,8 @@ from examples.carts import Cart, Carts
 from rpcnet.testing import random_schedule, run
 
 USERS = [f"user {number}" for number in range(8)]
+FIXED_QUORUM = rpcnet.NodeConfig(partition=rpcnet.PartitionConfig(strategy=rpcnet.StaticQuorum(2)))
+"""With the default strategy, restarts during partitions can halt all nodes until an operator steps in."""
 
 
 @pytest.fixture
@@ -72,7 +74,7 @@ def test_under_random_faults_nothing_is_overwritten_and_every_cart_works_again(p
             await trio.sleep(0.2)
 
     async def scenario(cluster):
-        nodes = await cluster.start(3, services=lambda _: [Carts(path)])
+        nodes = await cluster.start(3, services=lambda _: [Carts(path)], config=FIXED_QUORUM)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(shop, nodes)
             await cluster.play(random_schedule(seed, nodes=3, seconds=60, overlap=True))
