@@ -64,7 +64,7 @@ class ClusterSide(msgspec.Struct, frozen=True):
 
     node: ClientOwner
     id: str
-    boot_id: int
+    boot_id: Callable[[], int]
     hub: SubscriptionHub
     snapshot: Callable[[], RegistrySnapshot]
     is_writable: Callable[[], bool]
@@ -173,7 +173,7 @@ class Handovers:
         self._config = config
         self._cluster = cluster
         self._now = read_clock if is_simulated() else lease_clock
-        self._me = Member("", 0) if cluster is None else Member(cluster.id, cluster.boot_id)
+        self._me = Member("", 0) if cluster is None else Member(cluster.id, cluster.boot_id())
         self._processes: dict[WorkerProcess, Holder] = {}
         self._holder_numbers = itertools.count(_OWN_PROCESS + 1)
         self._has_joined = False
@@ -255,10 +255,21 @@ class Handovers:
         cluster = self._cluster
         is_writable = True
         if cluster is not None:
+            self._follow_boot_id(cluster)
             self._has_joined = self._has_joined or cluster.knows_its_peers()
             is_writable = self._has_joined and cluster.is_writable()
         for method in self._methods.values():
             method.tick(cluster, is_writable=is_writable)
+
+    def _follow_boot_id(self, cluster: ClusterSide) -> None:
+        """Take the node's new boot id, after a conflict of names or a restart with a clock that was set back."""
+        boot_id = cluster.boot_id()
+        if boot_id == self._me.boot_id:
+            return
+        self._me = Member(cluster.id, boot_id)
+        for method in self._methods.values():
+            method.machine.change_boot_id(boot_id, self._now())
+            method.outboxes = method.outboxes.in_name_of(self._me)
 
     # --- worker processes
 

@@ -308,7 +308,7 @@ class NodeAssembly(ServerAssembly):
         return ClusterSide(
             node=self._node,
             id=self.local.id,
-            boot_id=self.local.boot_id,
+            boot_id=lambda: self.record.boot_id,
             hub=self.hub,
             snapshot=self.registry.snapshot,
             is_writable=lambda: self.membership.writable,

@@ -75,6 +75,10 @@ class Outboxes:
         self._outboxes: dict[Member, dict[Message, None]] = {}
         """The unsent messages for each peer that has a call under way. A repeated message is only kept once."""
 
+    def in_name_of(self, me: Member) -> Outboxes:
+        """Return new outboxes for another sender. The messages in these ones keep their sender."""
+        return Outboxes(self._nursery, self._method, me, self._stub, self._batch_size)
+
     def send(self, peer: Member, message: Message) -> None:
         """Send a message soon."""
         if peer not in self._outboxes:

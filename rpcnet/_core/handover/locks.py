@@ -74,11 +74,11 @@ class KeyLocks:
     """
 
     def __init__(self, me: Member, opened: OpenedKeys, actions: list[Action]) -> None:
+        self.me = me
         self.view = b""
         """The digest of the members, for requests."""
         self.clock = 0
         """The logical clock."""
-        self._me = me
         self._opened = opened
         self._actions = actions
         self._peers: list[Peer] = []
@@ -168,7 +168,7 @@ class KeyLocks:
 
     def _ranked_above(self, key: Key, peers: list[Peer]) -> tuple[Peer, ...]:
         bucket = int.from_bytes(key[:2])
-        own_rank = rank_of(bucket, self._me.id)
+        own_rank = rank_of(bucket, self.me.id)
         return tuple([peer for peer in peers if rank_of(bucket, peer.member.id) > own_rank])
 
     # --- asking
@@ -254,7 +254,7 @@ class KeyLocks:
     def _give_way(self, lock: _Lock) -> None:
         """Grant the requests that come before this node's own request."""
         for peer, stamp in list(lock.requests.items()):
-            if self._is_suspended or (stamp, peer.member) < (lock.stamp, self._me):
+            if self._is_suspended or (stamp, peer.member) < (lock.stamp, self.me):
                 del lock.requests[peer]
                 self._grant(peer, lock.key, stamp)
 

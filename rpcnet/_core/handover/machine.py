@@ -261,6 +261,25 @@ class HandoverMachine:
             self._locks.forget_permissions(self.peers.values())
         self.tick(now)
 
+    def change_boot_id(self, boot_id: int, now: float) -> None:
+        """Go on as a new member, because membership has had to outbid the record of another node of the same name.
+
+        The peers think that this node has restarted, so it meets them as strangers. It discards all its values,
+        because nobody has recorded which keys the other node has opened.
+        """
+        self._me = self._locks.me = Member(self._me.id, boot_id)
+        self._locks.view = _view_of(self._me, self._roster.live)
+        self._begin_doubt(now, may_have_failed=True)
+        self._note_opened(None)
+        # What the former member was about to say must not be sent in the name of the new one.
+        self._actions[:] = [action for action in self._actions if isinstance(action, Tell)]
+        self._actions.append(Tell(None, Lease(-math.inf)))
+        for known in self._live_peers():
+            self._locks.remove_peer(known)
+            stranger = Peer(known.member, is_suspected=known.is_suspected, absence=known.absence)
+            self.peers[known.member] = stranger
+            self._greet(stranger)
+
     def _lose(self, peer: Peer) -> None:
         """Go on without a peer that has failed, left or restarted."""
         peer.state = PeerState.ABSENT

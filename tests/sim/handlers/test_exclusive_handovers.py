@@ -361,6 +361,50 @@ def test_the_keys_of_a_crashed_node_work_again():
     simulate(scenario)
 
 
+def test_a_node_that_restarts_with_its_clock_set_back_takes_part():
+    async def scenario(world):
+        restarted = world.nodes[0]
+        async with world.writing():
+            await world.cluster.stop(restarted)
+            world.cluster.set_clock_skew(restarted, -3600)  # The node has to raise its boot id after its join.
+            await world.cluster.bounce(restarted, wipe=True)
+            await world.cluster.converged()
+        for node in world.nodes:
+            await world.add("key", at=node)
+        await world.check_nothing_went_wrong()
+
+    simulate(scenario)
+
+
+def test_a_node_that_wins_its_name_back_does_not_overwrite_what_its_replacement_has_saved(caplog):
+    async def scenario(world):
+        paused, other, _ = world.nodes
+        await world.add("key", at=paused)
+        written = trio.Event()
+
+        async def replace():
+            services = [Lists(world.database, "twin")]
+            with pytest.raises(rpcnet.NodeCrashed):  # noqa: PT012 - the node crashes when it loses its name
+                async with rpcnet.Node(paused.name, seeds=[other.address], services=services) as node:
+                    await node.stub(Lists, node=node.id).add("key", 100)
+                    written.set()
+                    await trio.sleep_forever()
+
+        world.cluster.pause(paused)
+        await trio.sleep(20)
+        twin = await world.cluster.spawn(replace, name="twin")
+        await written.wait()
+        world.cluster.resume(paused)
+        await twin.ended.wait()
+        await trio.sleep(30)
+        last = await world.add("key", at=paused)
+        assert await world.lost() == [0]
+        assert (world.errors, world.database.overwritten, world.database.rows) == ([], [], {"key": [100, last]})
+
+    simulate(scenario)
+    assert len(losses(caplog)) == 1
+
+
 # --- who takes part
 
 
