@@ -14,6 +14,9 @@ In the exact form, ``pandas_columns.py`` packs the axes and the columns. The val
 columns, or one ndarray of two dimensions if all columns have the same numeric dtype. ``attrs`` is the dict of metadata
 that pandas keeps with each frame and series.
 
+A frame that is sent as one ndarray follows the memory rules of arrays: a long one arrives without a copy, unless it
+would keep a much larger message in memory.
+
 A *free value* takes no space in a message, as a null does in Arrow. Their number is limited, because a short message
 could otherwise stand for a huge frame; see ``free_values.py``.
 

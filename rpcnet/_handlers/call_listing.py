@@ -58,7 +58,10 @@ class CallReport(ByFields):
     state: str
     """``"running"``, ``"queued"``, ``"waiting for slot"``, ``"waiting for thread"``, ``"waiting for batch"``,
     ``"waiting for process"``, ``"cancelled"`` if its handler has not stopped yet, or ``"unresponsive"`` if its worker
-    process does not respond."""
+    process does not respond.
+
+    A queued call waits for the event loop, or until fewer than ``max_running_handlers`` handlers run.
+    """
     age: float
     """Seconds since it arrived."""
     time_left: float | None

@@ -9,6 +9,9 @@ There are two tests, and the second is a fast filter for the first:
   slow, and examines each descriptor of that file.
 * ``RecordLocks._may_have_any_lock`` asks whether *any* process has locked an open file. On Linux, that takes one system
   call. Elsewhere, or if that call fails, it falls back to the first test.
+
+A lock that the program takes while its file is being copied is preserved, because :meth:`RecordLocks.close` checks
+again. It is only lost if the program takes it between that last check and the ``close`` that follows.
 """
 
 from __future__ import annotations

@@ -114,7 +114,7 @@ _LATE = 1.0  # A stable point whose timer fires later than this shows that the n
 _MINUTE = 60.0
 _UNREACHED = 1e-4  # Gossip counts as spread when it has reached all but this share of the voters.
 _ROUNDING = 1e-9  # Keeps rounding errors from deciding a comparison of floats.
-_MOST_NAMES = 20
+_MOST_NAMES = 20  # How many missing voters the log and `rpcnet members` name.
 _LAST_RESORT = "If the network is whole and no node becomes writable, stop all nodes, and only then start them again"
 _SUSPICIONS_OF_ISOLATED = 5.0
 """An isolated node stays halted for at least this many durations of a suspicion, unless all members answer it. Its
