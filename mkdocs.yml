@@ -26,7 +26,6 @@ nav:
       - workers.md
       - streaming.md
       - state.md
-      - jobs.md
       - testing.md
   - Call services:
       - calls.md
@@ -59,7 +58,6 @@ nav:
       - performance.md
       - Services and calls:
           - reference/types.md
-          - reference/state.md
           - reference/testing.md
           - reference/gateway-json.md
           - protocol.md

@@ -1,7 +1,7 @@
 """What ``@loaded(exclusive=True)`` costs: the time of a call, the requests for new keys, and the memory of open keys.
 
 ``python benchmarks/failures/exclusive_values.py [--only time,requests,memory]`` prints the figures of
-docs/reference/state.md.
+benchmarks/figures.md.
 
 * *time*: calls on loopback that enter a block of an open key, with and without the option, in alternating rounds.
 * *requests*: how often three simulated nodes ask each other while callers use new keys.

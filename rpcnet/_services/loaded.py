@@ -164,6 +164,53 @@ class LoadedValue(Generic[T_co]):
 
     Enter it with ``with`` in a plain method, and with ``async with`` in an async one. Entering waits for the load, and
     raises the error of a failed load. Cancelling only ends the wait, and the load continues.
+
+    An exception in the block is not raised inside the loaded method. A plain generator runs in a thread of its own,
+    which does not count towards ``max_threads``, and an async generator in a task of its own. A load has no
+    ``current_call()``. The arguments must be hashable. ``__enter__`` can use values, to load them before the first
+    call. When the service stops, loads are cancelled, and the unused values are closed before the service's
+    ``__exit__``. Values that are in use are closed when their blocks end, within the time for the services' exit. If a
+    value is still in use after that, or by a handler 5 s after the services have exited, an async loaded method is
+    cancelled, and a plain generator is left to the garbage collector.
+
+    If all values are in use, a call for another key waits until its deadline or ``queue_timeout``. The node then
+    *pauses* one value: new calls for that value queue behind the waiting call, and the value is closed when its blocks
+    have ended.
+
+    * A busy value is not paused immediately. It first stays for at least as long as its load took, so that loading
+      takes at most half of the time.
+    * A value is not paused while one of its blocks lasts unusually long, as in an endless stream, because the pause
+      would never end.
+    * A call that is already inside a block of a paused value can enter another block of the same value without waiting.
+    * A value may be built on another value. For example, the loaded method of an adapter may yield inside ``with
+      self.base(name)``. When the base model has to make room, its adapters are closed first.
+    * Plain handlers that wait for room or for a load occupy at most half of ``max_threads``, rounded up, so that calls
+      whose values are already loaded still get a thread.
+    * Up to 1,000 further handlers wait without counting towards ``max_threads``. Beyond that, calls get
+      ``ResourceExhausted``.
+    * When the value of such a further handler is ready, the handler continues as soon as a thread is free.
+    * If no thread becomes free for a long time, one handler continues above the limit, in case it holds a lock that the
+      others need.
+
+    A closed value is freed before the next value is loaded, unless your code still refers to it. That includes the
+    ``as`` variable of a handler that goes on running after its block. A value with reference cycles, such as a Keras
+    model, is only freed by a full garbage collection, which stops all threads of the process. The node runs that
+    collection after a slow load, and otherwise within a budget of CPU time.
+
+    For a value with ``exclusive=True``:
+
+    * The method has one parameter, and returns its value. The argument is a key as for a call, so ``7`` and ``"7"`` are
+      the same key. An open value needs no thread and no task.
+    * ``save`` is async if the loaded method is async, and a subclass may override it. At most 1,000 async or 64 plain
+      saves of a method run concurrently.
+    * A block inside a block of the same key raises ``RuntimeError``.
+    * A block raises ``ResourceExhausted`` if 500 blocks of its key already wait, or after it has waited for
+      ``queue_timeout``, by default 30 s. The node does not adapt the concurrency of the service's methods to their
+      speed, because that would refuse other keys too.
+    * ``__enter__`` and ``__exit__`` cannot use the values, because the node is then no member of its cluster.
+    * A call that still holds a block at the end of ``drain_timeout`` is cancelled, and the saves get up to 5 s more.
+    * A reload cannot add, rename or remove an exclusive method. That needs a restart of the node.
+    * A block whose value is discarded meanwhile raises ``Unavailable`` at its end.
     """
 
     def __init__(self, loader: Loader, service: object, key: tuple[Hashable, ...], start: Callable[[], Any]) -> None:

@@ -7,6 +7,28 @@ The rules of this file:
 * The decorator only stores the schedule on the method. The method is not a part of the service's *contract*, the
   methods that callers see, so stubs do not have it.
 * An override keeps the schedule of the original method, unless the override has its own ``@periodic``.
+
+What the nodes do with a schedule:
+
+* A node only starts a run while it is ``writable`` and does not drain. With ``on="one"``, only the *chosen* node runs
+  the method. Among the writable nodes that have the method, that is the node that started first. Nodes that are not
+  ready are only considered if no node is ready. Nodes announce their periodic methods in the tag ``rpcnet.periodic``,
+  so a rolling upgrade can add such a method. A ``Server`` has no cluster, and always runs the method.
+* A node whose link flaps leaves its methods to other nodes. If it is halted again within 30 s of becoming writable, it
+  is only chosen after it has been writable for 30 s, or if no other ready node has the method. If a run became due
+  meanwhile, the node takes the method back 5 s before the next run.
+* A run finishes before a handover. If another node is chosen meanwhile, the running node announces its run in the tag
+  ``rpcnet.running``, and the chosen node waits for its end. So give a method that may hang a ``timeout``.
+* A node cancels its run if it is no longer writable, or if the chosen node runs the method too, as after a long pause.
+  It warns that it "no longer has the turn". A plain method can notice the cancellation by calling
+  ``trio.from_thread.check_cancelled()``.
+* A node that drains gives its run ``drain_timeout``, and then cancels the run in the same way. A long run can end early
+  on ``current_call().draining``. With ``on="one"``, the draining node announces its run too.
+* A run is a call of the node to itself. It has ``current_call()``, appears in the metrics, and counts towards
+  ``max_threads`` and the ``method_limits`` of its service. It does not wait for ``max_running_handlers``. Other nodes,
+  clients and the gateway can neither see nor call the method.
+* A reload lets a run finish, and cannot add a periodic method or change the arguments of ``@rpcnet.periodic``.
+* If a run ignores its cancellation, it overlaps with the runs of the next node for as long as it lasts.
 """
 
 from __future__ import annotations
