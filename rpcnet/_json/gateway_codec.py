@@ -28,8 +28,8 @@ from rpcnet._core.codec.method_codec import MethodCodec, compile_method
 from rpcnet._core.codec.native import Engine
 from rpcnet._core.codec.shared_parts import unshared
 from rpcnet._core.codec.typed_arrays import Parts
-from rpcnet._core.schemas.contracts import Contract, contract_of, described_service, use_contract
-from rpcnet._core.schemas.schema import MethodSchema, read_description
+from rpcnet._core.schemas.contracts import Contract, contract_of, hash_of_method, service_of_method, use_contract
+from rpcnet._core.schemas.schema import MethodSchema
 from rpcnet._core.schemas.wire_forms import Side
 from rpcnet._services.keys import KeyRule
 from rpcnet._types.annotations import class_fields
@@ -64,6 +64,7 @@ class JsonText:
 
 def json_contract(
     description: Mapping[str, Any],
+    method: MethodSchema,
     style: Style,
     as_json: Collection[str],
     *,
@@ -75,14 +76,14 @@ def json_contract(
 
     Args:
         description: the ordinary description of the method, as plain data.
+        method: the same description, as the caller has read it. Reading it again would delay a gateway's first request.
         style: the style of the results.
         as_json: the parameters, including the stream, whose values are JSON data that the node reads itself.
         values: converts the routing key, if it is inside such a parameter.
         parses: whether results are data instead of a :class:`JsonText`, so that middleware can read them.
         key: how pydantic reads the routing key, if the node has described that.
     """
-    service = described_service(description)
-    method = read_description(description)
+    service = service_of_method(description, method)
     definition = definition_of(service)
     # An argument with protobuf messages is not read by pydantic, and has bytes in base64.
     rule = definition.methods[method.name].key
@@ -93,7 +94,7 @@ def json_contract(
     make = functools.partial(
         GatewayCodec, definition.methods[method.name], method, style, as_json, keys=keys, parses=parses
     )
-    use_contract(_JsonContract(definition, described=contract_of(definition).descriptions, make=make))
+    use_contract(_JsonContract(definition, described=contract_of(definition).descriptions, method=method, make=make))
     return service
 
 
@@ -110,7 +111,12 @@ def inputs_with_messages(method: MethodSchema) -> frozenset[str]:
 class _JsonContract(Contract):
     """A contract with one method, whose codec is a :class:`GatewayCodec` instead of the ordinary one."""
 
+    _method: MethodSchema = attrs.field(kw_only=True)
     _make: functools.partial[GatewayCodec] = attrs.field(kw_only=True)
+
+    @functools.cached_property
+    def hashes(self) -> Mapping[str, str]:
+        return {self._method.name: hash_of_method(self._method)}
 
     def _compile(self, max_depth: int, max_bytes: int, engine: Engine | None) -> Mapping[str, MethodCodec]:
         codec = self._make(max_depth=max_depth, max_bytes=max_bytes, engine=engine)

@@ -92,15 +92,28 @@ class Layout(msgspec.Struct, frozen=True, eq=False):
 @functools.lru_cache(maxsize=4096)
 def layout_of(described: Annotation, style: Style) -> Layout:
     """Return the layout of a class."""
+    if style is Style.FASTAPI:
+        return _layout_with_aliases(described)
+    # Reading a class is slow, and a node needs both styles. They differ only in the keys of responses.
+    layout = layout_of(described, Style.FASTAPI)
+    fields = {name: msgspec.structs.replace(field, key=name) for name, field in layout.fields.items()}
+    return msgspec.structs.replace(layout, fields=fields, computed={name: name for name in layout.computed})
+
+
+CACHE_CLEARERS.append(layout_of.cache_clear)
+
+
+def _layout_with_aliases(described: Annotation) -> Layout:
+    """Read a class, and return its layout in the style of FastAPI."""
     cls = described.type
     fields = fields_of(described)
     hints = written_fields(described)
-    json_fields = {name: _field(field, hints.get(name, field.annotation), style) for name, field in fields.items()}
+    json_fields = {name: _field(field, hints.get(name, field.annotation)) for name, field in fields.items()}
     if hasattr(cls, "__struct_fields__"):  # It is a msgspec struct.
-        return _struct(cls, json_fields, style)
+        return _struct(cls, json_fields)
     if is_pydantic_class(cls):
         # A generic class is given its type arguments again, as in `Page[int]`.
-        return _pydantic(cls[described.arguments] if described.arguments else cls, json_fields, style)
+        return _pydantic(cls[described.arguments] if described.arguments else cls, json_fields)
     is_named_tuple = issubclass(cls, tuple)
     if dataclasses.is_dataclass(cls):
         for declared in dataclasses.fields(cls):
@@ -109,16 +122,12 @@ def layout_of(described: Annotation, style: Style) -> Layout:
     return Layout(json_fields, is_array=is_named_tuple)
 
 
-CACHE_CLEARERS.append(layout_of.cache_clear)
-
-
-def _field(field: Field, written: Any, style: Style) -> JsonField:
+def _field(field: Field, written: Any) -> JsonField:
     """Return a field with the settings from pydantic's ``Field`` in its annotation, if there is one."""
-    alias = setting_of(written, "serialization_alias") if style is Style.FASTAPI else None
     return JsonField(
         field,
         written,
-        alias or field.name,
+        setting_of(written, "serialization_alias") or field.name,
         input_names(setting_of(written, "validation_alias")),
         bool(setting_of(written, "exclude")),
         setting_of(written, "exclude_if"),
@@ -133,24 +142,19 @@ def _with_metadata(field: JsonField, metadata: Mapping[str, Any]) -> JsonField:
     )
 
 
-def _struct(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout:
+def _struct(cls: Any, fields: Mapping[str, JsonField]) -> Layout:
     """Return the layout of a msgspec struct, which may rename its fields."""
     config = cls.__struct_config__
     keys = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
     return Layout(
-        {
-            name: msgspec.structs.replace(
-                field, key=keys[name] if style is Style.FASTAPI else name, aliases=(keys[name],)
-            )
-            for name, field in fields.items()
-        },
+        {name: msgspec.structs.replace(field, key=keys[name], aliases=(keys[name],)) for name, field in fields.items()},
         tag=None if config.tag is None else (config.tag_field, config.tag),
         is_array=config.array_like,
         omits_defaults=config.omit_defaults,
     )
 
 
-def _pydantic(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout:
+def _pydantic(cls: Any, fields: Mapping[str, JsonField]) -> Layout:
     """Return the layout of one of pydantic's classes. Its core schema has the final settings of each field."""
     adapter = adapter_of(cls)
     schema = CoreSchema(adapter.core_schema)
@@ -158,7 +162,6 @@ def _pydantic(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout
     if in_schema is None:  # The whole class has a serializer, or its schema has no fields.
         return Layout(fields, adapter, is_customised=True)
     field_schemas, computed_schemas, config = in_schema
-    by_alias = style is Style.FASTAPI
 
     def complete(name: str, field: JsonField) -> JsonField:
         """Return a field with the settings from the core schema. A field that the schema lacks is never written."""
@@ -170,7 +173,7 @@ def _pydantic(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout
         needs_pydantic = field.field.delegate is not None or is_partly_typed(field.field.annotation)
         return msgspec.structs.replace(
             field,
-            key=(by_alias and settings.get("serialization_alias")) or name,
+            key=settings.get("serialization_alias") or name,
             aliases=_simple_aliases(settings.get("validation_alias")) or field.aliases,
             is_excluded=bool(settings.get("serialization_exclude")),
             exclude_if=settings.get("serialization_exclude_if"),
@@ -180,7 +183,7 @@ def _pydantic(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout
     computed = {}
     for computed_schema in computed_schemas:
         name = computed_schema["property_name"]
-        computed[name] = (by_alias and computed_schema.get("alias")) or name
+        computed[name] = computed_schema.get("alias") or name
     return Layout({name: complete(name, field) for name, field in fields.items()}, adapter, computed=computed)
 
 

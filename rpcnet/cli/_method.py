@@ -140,7 +140,8 @@ def _contract_and_values(description: Mapping[str, Any], method: MethodSchema) -
     # The method has protobuf messages, so use the gateway's kind of contract, which sends them as JSON. With `parses`,
     # its results are data instead of JSON text.
     values = _ValuesWithMessages(method)
-    return json_contract(description, Style.RPCNET, inputs_with_messages(method), values=values, parses=True), values
+    as_json = inputs_with_messages(method)
+    return json_contract(description, method, Style.RPCNET, as_json, values=values, parses=True), values
 
 
 class DescribedMethod(msgspec.Struct, frozen=True, eq=False):

@@ -64,10 +64,11 @@ def schema_hash(description: Mapping[str, Any]) -> str:
     Raises:
         ValueError: it is not the description of a method.
     """
-    return _hash_of(read_description(description))
+    return hash_of_method(read_description(description))
 
 
-def _hash_of(method: MethodSchema) -> str:
+def hash_of_method(method: MethodSchema) -> str:
+    """Return the :func:`schema_hash` of a description that has been read already."""
     try:
         text = json.dumps(_Canonicalizer(method).method(), separators=(",", ":"), sort_keys=True)
     except RecursionError:
@@ -188,7 +189,7 @@ class Contract:
     def hashes(self) -> Mapping[str, str]:
         """The hash of each method's description, by name."""
         if self._described is None:
-            return {name: _hash_of(method) for name, method in method_schemas(self.definition).items()}
+            return {name: hash_of_method(method) for name, method in method_schemas(self.definition).items()}
         return {name: schema_hash(description) for name, description in self.descriptions.items()}
 
 
@@ -229,7 +230,11 @@ def described_service(description: Mapping[str, Any]) -> type:
     Raises:
         ValueError: it is not the description of a method.
     """
-    method = read_description(description)
+    return service_of_method(description, read_description(description))
+
+
+def service_of_method(description: Mapping[str, Any], method: MethodSchema) -> type:
+    """Return the :func:`described_service` of a description that has been read already, as ``method``."""
     definition = MethodDefinition(
         name=method.name,
         service_name=method.service,

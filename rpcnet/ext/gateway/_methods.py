@@ -74,7 +74,7 @@ class Method:
         # `as_json` names the parameters whose JSON the node reads itself.
         parses = cluster._caller.shows_results  # noqa: SLF001 - a part of the same package
         self._contract = json_contract(
-            data, style, self.json.as_json, values=self.values, parses=parses, key=self.json.key
+            data, description, style, self.json.as_json, values=self.values, parses=parses, key=self.json.key
         )
         self._without_metadata: Any = getattr(cluster.stub(self._contract), description.name)
         """The method of the stub, which sends no metadata."""
