@@ -26,7 +26,8 @@ def _seconds(word: str) -> float:
     return float(word)
 
 
-def _checkout(word: str) -> Path:
+def checkout_path(word: str) -> Path:
+    """Return the directory that ``--against`` names."""
     # Python would silently import the installed package instead.
     if not Path(word, "rpcnet", "__init__.py").exists():
         raise argparse.ArgumentTypeError(f"{word} is not a checkout of rpcnet")
@@ -40,7 +41,9 @@ def make_parser(description: str | None, *, seconds: float) -> argparse.Argument
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=positive_count, default=3, help="the turns of each case")
     parser.add_argument("--seconds", type=_seconds, default=seconds, help="the length of a turn")
-    parser.add_argument("--against", type=_checkout, metavar="CHECKOUT", help="also run the rpcnet in this directory")
+    parser.add_argument(
+        "--against", type=checkout_path, metavar="CHECKOUT", help="also run the rpcnet in this directory"
+    )
     return parser
 
 

@@ -207,8 +207,17 @@ def family_cpu_seconds(pid: int) -> float:
 
 def proportional_set_bytes(pid: int) -> int:
     """Return the resident memory of a process on Linux. A shared page is divided among the processes that share it."""
+    return _memory_bytes(pid, "Pss:")
+
+
+def private_bytes(pid: int) -> int:
+    """Return the memory of a process on Linux that no file backs. Forked processes divide the pages that they share."""
+    return _memory_bytes(pid, "Pss_Anon:")
+
+
+def _memory_bytes(pid: int, label: str) -> int:
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
-    [kibibytes] = [line.split()[1] for line in lines if line.startswith("Pss:")]
+    [kibibytes] = [line.split()[1] for line in lines if line.startswith(label)]
     return int(kibibytes) * 1024
 
 

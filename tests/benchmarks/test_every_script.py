@@ -249,6 +249,12 @@ RUNS = {
         "connection descriptors <+> <+>",
         exit_codes=(0, 1),  # 1 means growth, and these few seconds are still the warm-up
     ),
+    "ways_in": Run(
+        "calls/ways_in.py --rounds=1 --methods=2 --against=.",
+        "| `rpcnet run` |" + " <+> ms (<+>) | <+> MiB (<+>) |" * 2,
+        "| a simulated test |" + " <+> ms (<+>) | <+> MiB (<+>) |" * 2,
+        modules=["pydantic", "starlette", "httptools"],
+    ),
 }
 
 RUN_ELSEWHERE = {
