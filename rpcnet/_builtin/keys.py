@@ -168,8 +168,9 @@ class ClusterKeys:
     nodes of a cluster are restarted at once, they have the configured keys again.
 
     Every node of the cluster may change keys, but clients may not: a ring is only accepted from a peer whose
-    certificate proves that it is a node of that name, and which also knows a current or former key of the ring. To
-    exclude a node permanently, revoke its certificate before its key.
+    certificate proves that it is a node of that name, and which also knows a current or former key of the ring. rpcnet
+    cannot revoke a certificate. To exclude a node permanently, replace the certificate authority, restart the other
+    nodes so that its open connections end, and then replace the key.
 
     Args:
         host: returns the node's parts. It is only called on first use, when the node runs.
