@@ -92,12 +92,18 @@ def call(
     on one node. If nodes serve different versions of a method, a version that accepts the arguments is called.
 
     The node describes the parameters of the method, and each VALUE is converted accordingly: 'n=7' is a number or a
-    string, whichever the method expects. Values are JSON; bytes are base64, dates and decimals are strings. See 'rpcnet
-    schema'.
+    string, whichever the method expects. Values are JSON; bytes are base64, dates, times, durations (PT1H30M) and
+    decimals are strings. See 'rpcnet schema'.
 
     A stream of results is printed one per line, as they arrive. A stream of requests is read from standard input, one
     JSON value per line, until it ends. Streams of bytes can be files: see --input and --output. If a transfer is
     interrupted, repeat the command with --continue. The method needs an int parameter called start, offset or position.
+
+    To resume --input, the service also needs a method partial_size, whose int result tells how much it has saved. A
+    parameter sha256 receives the hash of the whole file, for the service to verify. With --output, if the service has a
+    method sha256 that returns a str, the whole file is verified, and deleted if it is wrong. The two methods get those
+    arguments of the call that have the names of their parameters. Without a hash, the command says what it cannot
+    check.
 
     Ctrl-C cancels the call. The exit code is 0, or 64 + the number of the call's status: 69 for NOT_FOUND, 76 for
     UNIMPLEMENTED, 78 for UNAVAILABLE. It is 2 if the arguments are invalid.

@@ -38,7 +38,8 @@ recursion limit and the context of ``decimal`` are from that moment too.
   initializer has made stays a copy.
 * The search for such references covers 10,000 objects, and the first 1,000 items of each container.
 * A task fails with ``RuntimeError`` if it assigns to a global that a stored function reads, or changes a global that a
-  stored object holds in a tuple, in a set or as a key.
+  stored object holds in a tuple, in a set or as a key. Pass that value as an argument instead. This check skips globals
+  above 64 KiB.
 
 **A cache** of ``functools`` starts empty in each worker, which keeps at most 64 caches. A cache does not last if a task
 has both added entries and changed the globals of the cached function.
