@@ -39,6 +39,7 @@ from contextlib import (
     contextmanager,
     nullcontext,
 )
+from numbers import Number
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
 import attrs
@@ -110,6 +111,15 @@ class Loader(msgspec.Struct, frozen=True, eq=False):
     save: Callable[..., Any] | None = None
     """The function that saves an exclusive value, as its author wrote it."""
 
+    def error_of_value(self, value: object) -> ConfigError | None:
+        """Return an error if a value is to be saved although no block can change it, as ``count += 1`` cannot."""
+        if self.save is None or not _is_immutable(value):
+            return None
+        return ConfigError(
+            f"the @loaded method with save={self.save.__name__} has returned an immutable {type(value).__name__}, so "
+            "its changes would be lost: return an object that the block changes in place, such as a dataclass or a list"
+        )
+
     def saver_of(self, service: object) -> Callable[[Any, Any], Any] | None:
         """Return the function that takes a key and its value, and saves the value; None if there is none."""
         if self.save is None:
@@ -135,6 +145,12 @@ class Loader(msgspec.Struct, frozen=True, eq=False):
             return started  # The method is already decorated with @contextmanager.
         as_manager = asynccontextmanager if self.is_async else contextmanager
         return as_manager(lambda: started)()  # `as_manager` wants a function that returns the generator.
+
+
+def _is_immutable(value: object) -> bool:
+    if isinstance(value, tuple):
+        return all(map(_is_immutable, value))
+    return isinstance(value, Number | str | bytes | frozenset)
 
 
 @asynccontextmanager
@@ -269,7 +285,7 @@ class LoadedValue(Generic[T_co]):
         """Open a value for this block alone."""
         if self._loader.is_async:
             async with self._loader.manager(self._start) as value:
-                yield value
+                yield self._checked(value)
             if (save := self._loader.saver_of(self._service)) is not None:
                 await save(self._key[0], value)
         else:
@@ -280,9 +296,14 @@ class LoadedValue(Generic[T_co]):
     def _uncached_in_thread(self) -> Iterator[Any]:
         """Open the value of a plain method for this block alone."""
         with self._loader.manager(self._start) as value:
-            yield value
+            yield self._checked(value)
         if (save := self._loader.saver_of(self._service)) is not None:
             save(self._key[0], value)
+
+    def _checked(self, value: object) -> object:
+        if (error := self._loader.error_of_value(value)) is not None:
+            raise error
+        return value
 
 
 class _Decorator(Protocol):

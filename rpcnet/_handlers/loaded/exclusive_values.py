@@ -612,6 +612,7 @@ class ExclusiveCache:
         error: BaseException | None = None
         with scope:
             entry.value, error = await self._run(entry.start)
+            error = error or self._loader.error_of_value(entry.value)
         self._load_seconds += trio.current_time() - begun
         with self._lock:
             entry.loading = None

@@ -514,3 +514,32 @@ async def saves_in_a_task(self, key, value):
 def test_options_that_do_not_suit_the_method_are_refused(method, options, message):
     with pytest.raises(rpcnet.ConfigError, match=message):
         rpcnet.loaded(**options)(method)
+
+
+@pytest.mark.parametrize("stored", [0, "text", (1, b"")], ids=repr)
+def test_a_value_whose_changes_could_not_be_saved_is_refused(stored, caplog):
+    saved = []
+
+    @rpcnet.service
+    class Tally:
+        async def save(self, key, value):
+            saved.append(value)
+
+        @rpcnet.loaded(exclusive=True, save=save)
+        async def count(self, key):
+            return stored
+
+        @rpcnet.rpc
+        async def add(self) -> None:
+            async with self.count("a") as count:
+                saved.append(count)
+
+    async def scenario(node, _):
+        with pytest.raises(rpcnet.Internal):
+            await node.stub(Tally).add()
+        with pytest.raises(rpcnet.ConfigError, match="changes would be lost"):
+            await Tally().add()
+
+    simulate(Tally(), scenario)
+    assert "return an object that the block changes in place" in caplog.text
+    assert saved == []
