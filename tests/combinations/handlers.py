@@ -271,6 +271,8 @@ async def _around_in_asyncio(self):
 
 
 _AROUND = {"thread": _around, "trio": _around_in_trio, "asyncio": _around_in_asyncio}
+# A class that rpcnet refuses leaves its mark on these functions. In this module, they would then stop every start.
+del _around, _around_in_trio, _around_in_asyncio
 
 
 def service_name(handler_name, value_name):

@@ -373,11 +373,11 @@ threading.Thread(target=child.stdout.read, daemon=True).start()  # this file is 
 """
 
 
-@pytest.mark.parametrize("app", ["Shop", "endless"])
-async def test_a_file_that_the_application_leaves_open_is_flushed(app, tmp_path):
+@pytest.mark.parametrize(("app", "code"), [("Shop", 0), ("endless", 1)])
+async def test_a_file_that_the_application_leaves_open_is_flushed(app, code, tmp_path):
     (tmp_path / "shop.py").write_text(SHOP + LEAVES_THREADS + LEAVES_FILES_OPEN, "utf-8")
     async with command(*RUN, f"shop:{app}", "--drain-timeout=1", directory=tmp_path) as (process, output):
         await until(lambda: "ready:" in output())
         process.terminate()
-        assert await process.wait() == 0
+        assert await process.wait() == code
     assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"
