@@ -160,7 +160,7 @@ class EarlierVisit:
 
 
 @pytest.mark.medium
-def test_an_older_client_finds_a_key_that_it_names_differently_or_does_not_send():
+def test_an_older_client_finds_a_key_that_it_does_not_send_and_is_refused_if_it_names_the_key_differently():
     @rpcnet.service
     class Door:
         @rpcnet.rpc(key="user")
@@ -183,7 +183,8 @@ def test_an_older_client_finds_a_key_that_it_names_differently_or_does_not_send(
         node = (await cluster.start(3, services=lambda _: [Door()]))[0].node
         await cluster.converged()
         door = node.stub(EarlierDoor)
-        assert [await door.who(name=key) for key in KEYS] == owners(node)
+        with pytest.raises(rpcnet.Unimplemented, match="parameter 'name' would arrive as 'user'"):
+            await door.who(name=KEYS[0])
         assert {await door.enter(EarlierVisit(key)) for key in KEYS} == {order_of(node, "guest")[0]}
 
     run(scenario)
