@@ -40,6 +40,7 @@ _MAX_ITEMS = 1000
 _MAX_COMPARED_BYTES = 64 << 10
 """A pinned global with a longer pickle is not checked for changes, which would slow every task down."""
 _MISSING = object()
+_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 
 
 class _Slot(NamedTuple):
@@ -121,7 +122,9 @@ class StoredObjects:
                 self._pinned.setdefault(paths[0][0].key, set()).add(variable)
             elif id(value) not in seen:
                 seen.add(id(value))
-                unread += self._inside(value, _Reader(variable, cls))
+                inside = self._inside(value, _Reader(variable, cls))
+                # A large table has mostly numbers and strings, which lead nowhere, and would only fill the queue.
+                unread += (reference for reference in inside if type(reference[2]) not in _SCALARS)
 
     def _inside(self, value: Any, reader: _Reader) -> Iterator[tuple[Any, _Slot, Any, type | None]]:
         """Yield what an object refers to: the holder, the slot, the value, and the class that has led there."""
