@@ -309,6 +309,7 @@ import tracemalloc
 table = dict([(0, None), (7, (7, "a"))])
 def load():
     global table
+    import numpy.random  # The worker would import it later, if an earlier test has seeded it.
     rows = ((n, (n, "a")) for n in range(200_000))
     {filling}
     tracemalloc.start()
