@@ -30,6 +30,14 @@ from ._versions import Members, StubMaker
 
 __all__ = ["call"]
 
+_Data: TypeAlias = Annotated[
+    str | None,
+    option(
+        "--data",
+        metavar="JSON|@FILE|-",
+        help="Arguments as an object by name, or as an array by position: JSON, a file with it, or standard input.",
+    ),
+]
 _Input: TypeAlias = Annotated[
     Path | None,
     option(
@@ -66,14 +74,7 @@ def call(
         argument(metavar="[KEY=VALUE]...", help="The arguments: JSON, or text.", nargs=-1),
     ] = None,
     *,
-    data: Annotated[
-        str | None,
-        option(
-            "--data",
-            metavar="JSON|@FILE|-",
-            help="Arguments as an object by name, or as an array by position: JSON, a file with it, or standard input.",
-        ),
-    ] = None,
+    data: _Data = None,
     source: _Input = None,
     target: _Output = None,
     resumes: _Continue = False,
