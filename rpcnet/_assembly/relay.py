@@ -15,7 +15,7 @@ import trio
 
 from rpcnet._net.environment import current_environment
 from rpcnet._net.http import HttpListener
-from rpcnet._net.relay.marks import can_mark
+from rpcnet._net.relay.marks import check_marking
 from rpcnet._net.relay.server import Relay, RelayLimits
 from rpcnet._net.security.identity import Security, default_name
 from rpcnet._net.seeds.seeds import Seed
@@ -42,16 +42,13 @@ async def open_relay(
     The block does not wait for the cluster. The relay keeps trying to reach it in the background.
 
     Raises:
-        ConfigError: a seed is invalid, or the address cannot be bound.
+        ConfigError: a seed is invalid, the address cannot be bound, or the relay cannot mark its ports.
         SecurityError: only the user's local secret is set, but other machines can reach the address or run the seeds.
     """
     checked_seeds = check_seeds(seeds)
     security = security or Security.default()
     security.check_bind(bind)
-    # The relay's clients have its IP address. Only on Linux can the relay mark its ports, so that a node on the same
-    # machine can tell these clients from local callers.
-    if not can_mark():
-        log.warning("nodes on this machine take the relay's clients for local administrators: set NodeConfig.admins")
+    check_marking()
     relay = Relay(security, default_name(security, "relay", current_environment().rng()), limits)
     try:
         with closing(await HttpListener.open("--bind", bind)) as listener:

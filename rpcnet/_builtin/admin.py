@@ -341,14 +341,24 @@ class AdminService(Admin):
         if not may_change(peer.name, peer.address, admins=admins, bound=_own_address(self._endpoint().address)):
             rule = "callers on the node's own machine" if admins is None else "the names in NodeConfig.admins"
             raise PermissionDenied(f"{call.method} is for {rule}, not for {peer.name} at {peer.address}")
-        # A relay forwards the datagrams of clients without UDP. If it runs on this machine, its clients have a local
-        # address, although they may be anywhere. `may_be_relayed` asks the real machine, so simulations skip the check.
-        if admins is None and isinstance(current_environment(), RealEnvironment) and may_be_relayed(peer.address):
-            raise PermissionDenied(f"{call.method} is not for clients of a relay, unless NodeConfig.admins has them")
+        if admins is None:
+            _refuse_relayed(call.method, peer.address)
         if call.node.membership.local.state is NodeState.LEFT and not even_if_left:
             raise FailedPrecondition("the node has left its cluster; start a new one to rejoin")
         with _errors_as_statuses():
             yield
+
+
+def _refuse_relayed(method: str, address: str) -> None:
+    """Raise ``PermissionDenied`` if a caller with a local address may be the client of a relay on this machine."""
+    if not isinstance(current_environment(), RealEnvironment):  # A simulation has no relays.
+        return
+    try:
+        is_refused = may_be_relayed(address)
+    except ConfigError as error:
+        raise PermissionDenied(f"{method} is refused, because {error}, or set NodeConfig.admins") from None
+    if is_refused:
+        raise PermissionDenied(f"{method} is not for clients of a relay, unless NodeConfig.admins has them")
 
 
 def _own_address(bound: str) -> str:

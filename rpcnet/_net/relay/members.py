@@ -39,8 +39,8 @@ class VerifiedMembers:
     def __init__(self) -> None:
         self.addresses: dict[bytes, Address] = {}
         """The verified IP address and port of each member, by its text."""
-        self.bind = ""
-        """The address to which a new UDP port must be bound in order to reach the members."""
+        self.local_ip = ""
+        """The IP address to which a new UDP port must be bound in order to reach the members."""
         self._verified_at: dict[bytes, float] = {}
         self._by_name: dict[bytes, bytes] = {}
         """The text of each usable member, by its name."""
@@ -63,7 +63,7 @@ class VerifiedMembers:
 
     def review(self, nodes: tuple[NodeInfo, ...], endpoint: Endpoint, nursery: trio.Nursery) -> None:
         """Confirm the members with a connection, start to verify the others, and forget the expired addresses."""
-        self.bind = format_address((parse_address(endpoint.address)[0], 0))
+        self.local_ip = parse_address(endpoint.address)[0]
         self._by_name = {}
         self._healthy = []
         for node in nodes:

@@ -38,7 +38,7 @@ import re
 import time
 from collections import Counter
 from http import HTTPStatus
-from typing import TypeVar, cast
+from typing import TypeVar
 
 import attrs
 import trio
@@ -50,7 +50,7 @@ from wsproto.utilities import ProtocolError
 from rpcnet._net.addresses import Address
 from rpcnet._net.quic.admission import block_of
 from rpcnet._net.security.identity import Security, has_expired, holder_of
-from rpcnet._net.udp.udp import RealEnvironment, UdpPort
+from rpcnet._net.udp.udp import UdpPort
 from rpcnet.errors import ConfigError
 
 from .frames import (
@@ -66,7 +66,7 @@ from .frames import (
     encode_frame,
 )
 from .handshake import CHALLENGE_BYTES, TunnelKeys, challenge_of, name_in
-from .marks import mark
+from .marks import bind_marked
 from .members import VerifiedMembers
 from .tunnel import Tunnel
 
@@ -255,13 +255,10 @@ class Relay:
         holder = holder_of(self.security, name, chain[0])
         self.counters.clients += 1
         self._clients_by_name[holder] += 1
-        ports = contextlib.ExitStack()
-        marks = contextlib.ExitStack()
+        sockets = contextlib.ExitStack()
         try:
             self._check_limits(holder)
-            port = cast("UdpPort", await RealEnvironment().bind(self.members.bind))
-            ports.callback(port.close)
-            mark(port.local_address, marks)  # Lets a node on this machine see that the port's caller is not local.
+            port = await bind_marked(self.members.local_ip, sockets)
         except (ConfigError, OSError) as error:
             self._note_refusal(host, "full", error)
             tunnel.close(CLOSE_FULL)
@@ -270,8 +267,7 @@ class Relay:
             tunnel.write_message(tunnel.keys.prove(self.security, self.name))  # Now the relay proves its own identity.
             await _Forwarder(self, tunnel, port).run(host, name, chain)
         finally:
-            ports.close()  # First, so that the port is never open without its mark; see `marks.py`.
-            marks.close()
+            sockets.close()
             self.counters.clients -= 1
             self._clients_by_name[holder] -= 1
             if not self._clients_by_name[holder]:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import random
 import socket
 import sys
 import threading
+import types
 
 import pytest
 import trio
@@ -393,10 +395,17 @@ def test_a_simulation_opens_no_socket_for_a_relay():
     rpcnet.testing.run(scenario)
 
 
+@pytest.fixture
+def other_system(monkeypatch):
+    monkeypatch.setattr(marks, "_HAS_ABSTRACT_SOCKETS", False)
+
+
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="needs abstract Unix sockets")
+@pytest.mark.parametrize("system", ["this", "other"])
 @pytest.mark.parametrize("admins", [None, ("*",)])
-async def test_clients_of_a_relay_on_the_machine_of_a_node_are_not_local_administrators(admins):
+async def test_clients_of_a_relay_on_the_machine_of_a_node_are_not_local_administrators(admins, system, request):
+    if system == "other":
+        request.getfixturevalue("other_system")
     async with (
         node("one", config=rpcnet.NodeConfig(admins=admins)) as one,
         relay_of(one) as (_, url),
@@ -419,9 +428,62 @@ async def test_a_caller_whose_port_is_closed_may_have_been_relayed():
     assert marks.may_be_relayed(address)
 
 
+@pytest.mark.usefixtures("other_system")
+async def test_on_other_systems_a_port_stays_marked_after_its_client_has_left():
+    with contextlib.ExitStack() as stack:
+        port = await marks.bind_marked("127.0.0.1", stack)
+        address = port.local_address
+    assert marks.may_be_relayed(address)
+
+
+@pytest.mark.usefixtures("other_system")
+async def test_on_other_systems_a_relay_never_uses_a_port_outside_its_range(monkeypatch):
+    with udp_socket() as taken, contextlib.ExitStack() as stack:
+        numbers = [free_port(), free_port()]
+        await bound(taken, numbers[0])
+        monkeypatch.setattr(marks, "RELAYED_PORTS", numbers)
+        port = await marks.bind_marked("127.0.0.1", stack)
+        assert parse_address(port.local_address)[1] == numbers[1]
+        with pytest.raises(rpcnet.ConfigError, match="in use"):
+            await marks.bind_marked("127.0.0.1", stack)
+
+
+def forbid_unix_sockets(monkeypatch):
+    """Act like systemd's ``RestrictAddressFamilies=AF_INET AF_INET6``, which still allows pairs of sockets."""
+
+    class Restricted(socket.socket):
+        def __init__(self, family=-1, type=-1, proto=-1, fileno=None):  # noqa: A002
+            if family == socket.AF_UNIX and fileno is None:
+                raise OSError(errno.EAFNOSUPPORT, os.strerror(errno.EAFNOSUPPORT))
+            super().__init__(family, type, proto, fileno)
+
+    monkeypatch.setattr(marks, "socket", types.SimpleNamespace(**vars(socket) | {"socket": Restricted}))
+
+
 @pytest.mark.slow
-async def test_a_relay_that_cannot_mark_its_ports_warns_and_serves(monkeypatch, caplog):
-    monkeypatch.setattr(marks, "_unix_socket", lambda _: None)
-    async with node("one") as one, relay_of(one) as (_, url), connect_cluster(url) as client:
-        assert await client.stub(Echo).echo(b"") == ("one", b"")
-    assert "set NodeConfig.admins" in caplog.text
+@pytest.mark.skipif(sys.platform != "linux", reason="needs abstract Unix sockets")
+async def test_without_unix_sockets_a_relay_does_not_start(monkeypatch):
+    forbid_unix_sockets(monkeypatch)
+    async with node("one") as one:
+        with pytest.raises(rpcnet.ConfigError, match="add AF_UNIX to RestrictAddressFamilies="):
+            async with relay_of(one):
+                pass
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs abstract Unix sockets")
+async def test_without_unix_sockets_a_node_only_obeys_its_admins(monkeypatch):
+    named = rpcnet.NodeConfig(admins=("*",))
+    async with (
+        node("one") as one,
+        node("two", one.address, config=named) as two,
+        relay_of(one, two) as (_, url),
+        connect_cluster(url) as relayed,
+    ):
+        for name in "one", "two":
+            await relayed.stub(Echo, node=name).echo(b"")
+        forbid_unix_sockets(monkeypatch)  # The tunnel is open, so this only concerns the nodes.
+        with pytest.raises(rpcnet.PermissionDenied, match=r"add AF_UNIX .* or set NodeConfig\.admins"):
+            await relayed.stub(rpcnet.Admin, node="one").change_tags({"by": "relayed"}, [])
+        await relayed.stub(rpcnet.Admin, node="two").change_tags({"by": "admin"}, [])
+        assert two.membership.local.tags["by"] == "admin"
