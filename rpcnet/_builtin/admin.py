@@ -32,7 +32,7 @@ from rpcnet._core.membership.load_gossip import FULL
 from rpcnet._handlers.call_listing import MAX_CALLS, CallListing
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.environment import current_environment
-from rpcnet._net.relay.marks import may_be_relayed
+from rpcnet._net.relay.marks import RELAYED_PORTS, may_be_relayed
 from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._version import __version__
 from rpcnet.call import current_call
@@ -358,7 +358,10 @@ def _refuse_relayed(method: str, address: str) -> None:
     except ConfigError as error:
         raise PermissionDenied(f"{method} is refused, because {error}, or set NodeConfig.admins") from None
     if is_refused:
-        raise PermissionDenied(f"{method} is not for clients of a relay, unless NodeConfig.admins has them")
+        raise PermissionDenied(
+            f"{method} is not for clients of a relay, unless NodeConfig.admins has them; outside Linux, every caller "
+            f"on the ports {RELAYED_PORTS[0]} to {RELAYED_PORTS[-1]} counts as one"
+        )
 
 
 def _own_address(bound: str) -> str:

@@ -19,7 +19,7 @@ import sys
 from contextlib import ExitStack, suppress
 from typing import cast
 
-from rpcnet._net.addresses import format_address, parse_address
+from rpcnet._net.addresses import format_address, parse_address, to_socket
 from rpcnet._net.udp.udp import RealEnvironment, UdpPort
 from rpcnet.errors import ConfigError
 
@@ -38,10 +38,10 @@ def _unix_socket() -> socket.socket:
     try:
         return socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     except OSError as error:
-        if error.errno != errno.EAFNOSUPPORT:
+        if error.errno not in (errno.EAFNOSUPPORT, errno.EPERM, errno.EACCES):  # systemd, seccomp, AppArmor
             raise
         problem = "without Unix sockets, the clients of a relay cannot be told from local administrators"
-        raise ConfigError(f"{problem}: add AF_UNIX to RestrictAddressFamilies= in the systemd unit") from None
+        raise ConfigError(f"{problem}: allow them (with systemd, add AF_UNIX to RestrictAddressFamilies=)") from None
 
 
 def check_marking() -> None:
@@ -80,7 +80,8 @@ def may_be_relayed(address: str) -> bool:
     * The port has no mark, and is closed: True. A relayed client can leave before its call starts, and its mark is gone
       then.
 
-    An inconclusive test counts as True.
+    An inconclusive test counts as True. The answer is wrong if a relayed client leaves, and another program gets the
+    same port number before the client's call starts.
 
     Raises:
         ConfigError: this process cannot look for marks.
@@ -95,7 +96,7 @@ def may_be_relayed(address: str) -> bool:
     # The port has no mark. Test whether it is open, by trying to bind it.
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as udp:
         try:
-            udp.bind((host, port))
+            udp.bind(to_socket((host, port)))
         except OSError as error:
             # "In use" means that the port is open. A privileged port cannot be tested, but a relay never uses one.
             return error.errno not in (errno.EADDRINUSE, errno.EACCES)

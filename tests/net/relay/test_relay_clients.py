@@ -428,6 +428,25 @@ async def test_a_caller_whose_port_is_closed_may_have_been_relayed():
     assert marks.may_be_relayed(address)
 
 
+@needs_ipv6
+@pytest.mark.skipif(sys.platform != "linux", reason="needs abstract Unix sockets")
+def test_a_local_caller_may_have_an_interface_in_its_address_as_link_local_callers_do():
+    with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as port:
+        port.bind(("::1", free_port()))
+        address = f"[::1%lo]:{port.getsockname()[1]}"
+        assert not marks.may_be_relayed(address)
+    assert marks.may_be_relayed(address)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("other_system")
+async def test_on_other_systems_a_node_on_a_port_of_relays_is_told_why_it_is_refused(monkeypatch):
+    async with node("one") as one, node("two", one.address) as two:
+        monkeypatch.setattr(marks, "RELAYED_PORTS", [parse_address(two.address)[1]])
+        with pytest.raises(rpcnet.PermissionDenied, match="every caller on the ports 20000 to 27999"):
+            await two.stub(rpcnet.Admin, node="one").change_tags({"by": "two"}, [])
+
+
 @pytest.mark.usefixtures("other_system")
 async def test_on_other_systems_a_port_stays_marked_after_its_client_has_left():
     with contextlib.ExitStack() as stack:
@@ -444,17 +463,17 @@ async def test_on_other_systems_a_relay_never_uses_a_port_outside_its_range(monk
         monkeypatch.setattr(marks, "RELAYED_PORTS", numbers)
         port = await marks.bind_marked("127.0.0.1", stack)
         assert parse_address(port.local_address)[1] == numbers[1]
-        with pytest.raises(rpcnet.ConfigError, match="in use"):
+        with pytest.raises(rpcnet.ConfigError, match="bind address"):
             await marks.bind_marked("127.0.0.1", stack)
 
 
-def forbid_unix_sockets(monkeypatch):
+def forbid_unix_sockets(monkeypatch, code=errno.EAFNOSUPPORT):
     """Act like systemd's ``RestrictAddressFamilies=AF_INET AF_INET6``, which still allows pairs of sockets."""
 
     class Restricted(socket.socket):
         def __init__(self, family=-1, type=-1, proto=-1, fileno=None):  # noqa: A002
             if family == socket.AF_UNIX and fileno is None:
-                raise OSError(errno.EAFNOSUPPORT, os.strerror(errno.EAFNOSUPPORT))
+                raise OSError(code, os.strerror(code))
             super().__init__(family, type, proto, fileno)
 
     monkeypatch.setattr(marks, "socket", types.SimpleNamespace(**vars(socket) | {"socket": Restricted}))
@@ -462,8 +481,9 @@ def forbid_unix_sockets(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs abstract Unix sockets")
-async def test_without_unix_sockets_a_relay_does_not_start(monkeypatch):
-    forbid_unix_sockets(monkeypatch)
+@pytest.mark.parametrize("code", ["EAFNOSUPPORT", "EPERM", "EACCES"])
+async def test_without_unix_sockets_a_relay_does_not_start(code, monkeypatch):
+    forbid_unix_sockets(monkeypatch, getattr(errno, code))
     async with node("one") as one:
         with pytest.raises(rpcnet.ConfigError, match="add AF_UNIX to RestrictAddressFamilies="):
             async with relay_of(one):
