@@ -23,6 +23,7 @@ from contextvars import copy_context
 from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._middleware.middleware import sole_error
 from rpcnet._net.rpc.incoming_call import IncomingCall
+from rpcnet._services import layout
 from rpcnet._util.context import served_call
 from rpcnet._util.late_regex import compile_later
 from rpcnet.errors import (
@@ -154,12 +155,19 @@ def for_all_callers(error: StatusError, method: str) -> Exception:
 
 def undeclared(error: BaseException, method: str, call_id: str) -> Internal:
     """Return the caller's error for an exception that the handler did not declare."""
-    # Add a hint if the handler has used asyncio outside an asyncio task, or has returned the wrong type. `sole_error`
-    # unwraps a group that has only one error.
-    hint = f": {HINT}" if lacks_asyncio(error) else _wrong_type(sole_error(error), method)
-    answer = Internal(f"{method} failed with {type(sole_error(error)).__name__}{hint}", call_id=call_id)
+    kind = type(sole_error(error)).__name__  # `sole_error` unwraps a group that has only one error.
+    answer = Internal(f"{method} failed with {kind}{_hint(error, method)}", call_id=call_id)
     answer.hops = _hops_behind(error)
     return answer
+
+
+def _hint(error: BaseException, method: str) -> str:
+    """Return what the caller is told about the cause of an undeclared exception, if anything."""
+    if lacks_asyncio(error):
+        return f": {HINT}"
+    if layout.current is not None and is_or_has(error, ModuleNotFoundError):  # on a host from `hosts=`
+        return f": {layout.INSTALL}"
+    return _wrong_type(sole_error(error), method)
 
 
 def _wrong_type(error: BaseException, method: str) -> str:

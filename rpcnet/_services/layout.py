@@ -32,6 +32,8 @@ _LOADERS: list[Any] = [
     (machinery.SourcelessFileLoader, machinery.BYTECODE_SUFFIXES),
 ]
 """The loaders that Python's own ``FileFinder`` uses, each with its file suffixes."""
+INSTALL = "name a package that a host lacks in install=[...], and the file of a module of your own in include=[...]"
+"""The advice for a ``ModuleNotFoundError`` on a host."""
 
 
 class Layout(NamedTuple):

@@ -101,6 +101,8 @@ def test_hosts_run_the_code_of_the_start_and_leave_nothing(script, project, temp
     script.on("far", "Path(__file__).with_name('beside').write_text('2')")
     with pytest.raises(ScriptError, match=r"ZeroDivisionError.*\(on far\)"):
         script.on("far", "1 / 0")
+    with pytest.raises(ScriptError, match=r"failed with ModuleNotFoundError: .* of your own in include="):
+        script.on("far", "__import__('unsent')")
     pids = script.on("far", FAMILY) + script.on("localhost", FAMILY)
     assert script.end() == 0
 

@@ -70,6 +70,7 @@ from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._core.codec.shared_parts import SHARED_BYTES, expect_repeats
 from rpcnet._core.scheduling.backlog import RemoteSlots
 from rpcnet._hosts.roster import Entry, HostState, Roster
+from rpcnet._services.layout import INSTALL
 from rpcnet.errors import NoWorkers, RpcNetError, StatusError
 from rpcnet.events import NodeInfo
 from rpcnet.ext.sync import ClusterClient
@@ -88,7 +89,7 @@ from ._script.functions import FunctionPickles, RememberedFunctions
 from ._script.kept import Kept
 from ._script.picklers import Contents
 from ._script.state import ScriptState, Surroundings
-from ._service import INSTALL, LOADING, Reply, Stage, Tasks
+from ._service import LOADING, Reply, Stage, Tasks
 from ._statistics import ExecutorStatistics
 from ._unequal_hosts import UnequalHosts, all_but
 from ._warnings.advisor import Advisor

@@ -113,8 +113,6 @@ class Stage(enum.Enum):
     PICKLING_RESULT = "the task has run, but its result cannot be pickled"
 
 
-INSTALL = "name a package that a host lacks in install=[...], and the file of a module of your own in include=[...]"
-"""The note for a ``ModuleNotFoundError`` on another host."""
 LOADING = (Stage.LOADING_INITIALIZER, Stage.LOADING_FUNCTION, Stage.LOADING_ARGUMENTS)
 
 
@@ -377,7 +375,7 @@ class _RunningChunk:
                 # Unpickling creates a class with an empty body, which breaks a metaclass that reads the body.
                 explain_empty_bodies(error)
             if isinstance(error, ModuleNotFoundError) and is_on_other_host:
-                error.add_note(INSTALL)
+                error.add_note(layout.INSTALL)
         failure, pickled = failure_of(error, self._pickler)
         self._failed = self.stage, failure
         self._results.append(pickled)
