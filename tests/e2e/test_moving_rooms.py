@@ -90,7 +90,9 @@ class Nodes:
         command = running("-m", "rpcnet", "run", "_rooms_app:services", *options, cwd=ROOT, PYTHONPATH=APP_PATH)
         self._processes[name] = await self._stack.enter_async_context(command)
         async with contextlib.aclosing(lines_of(self._processes[name])) as lines:
-            assert json.loads(await anext(lines))["name"] == name
+            while (said := json.loads(await anext(lines)))["event"] == "starting":  # on a busy machine
+                pass
+            assert said["name"] == name
 
     async def stop(self, name, number=signal.SIGTERM):
         process = self._processes.pop(name)
