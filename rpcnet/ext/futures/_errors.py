@@ -27,6 +27,7 @@ from ._warnings.remedies import explain_missing_name
 _OWN_FILES = str(Path(__file__).parent) + os.sep
 OF_A_HOST = (OSError, ImportError)
 """The exceptions that may be the fault of a machine, so that the task could succeed on another machine."""
+READ_ONLY = "a memmap is read-only on a host, where its file is not the script's: return the values, or write to a copy"
 LOCAL_MANAGERS = (
     "the objects of a multiprocessing.Manager() work only on the script's machine, without hosts or on 'localhost': "
     "return the values instead, and combine them in the script"

@@ -48,7 +48,7 @@ from rpcnet._processes import journals
 from rpcnet._services import layout
 from rpcnet._util.hidden import Hidden
 
-from ._errors import LOCAL_MANAGERS, OF_A_HOST, Failure, failure_of, is_from_manager_proxy
+from ._errors import LOCAL_MANAGERS, OF_A_HOST, READ_ONLY, Failure, failure_of, is_from_manager_proxy
 from ._journal import Journal
 from ._modules.adopting import Adopter
 from ._nested import keep_joblib_in_threads, leave_shared_memory_to_script
@@ -376,6 +376,8 @@ class _RunningChunk:
                 explain_empty_bodies(error)
             if isinstance(error, ModuleNotFoundError) and is_on_other_host:
                 error.add_note(layout.INSTALL)
+            if isinstance(error, ValueError) and is_on_other_host and "is read-only" in str(error):  # from numpy
+                error.add_note(READ_ONLY)
         failure, pickled = failure_of(error, self._pickler)
         self._failed = self.stage, failure
         self._results.append(pickled)
