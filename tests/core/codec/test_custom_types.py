@@ -254,7 +254,15 @@ def test_a_union_reads_an_int_as_its_float_of_numpy_but_does_not_choose_between_
 
 @pytest.mark.parametrize(
     ("written", "sent", "value"),
-    [(bool | np.bool_, bool, True), (dict[int | np.int64, str], dict[int, str], {1: "a"})],
+    [
+        pytest.param(
+            bool | np.bool_,
+            bool,
+            True,
+            marks=pytest.mark.skipif(np.bool_.__name__ != "bool", reason="in numpy 1, the two names do not collide"),
+        ),
+        (dict[int | np.int64, str], dict[int, str], {1: "a"}),
+    ],
 )
 def test_a_field_that_cannot_be_sent_with_its_scalars_is_sent_without_them(written, sent, value):
     def classes(annotation):

@@ -298,8 +298,8 @@ def _seed(generator: Any, entropy: bytes) -> None:
     if is_legacy and type(bits) is numpy.random.MT19937:
         generator.seed(words)
         return
-    # This also replaces the seed sequence, from which `spawn` derives further generators.
-    bits.__setstate__(type(bits)(words).__getstate__())
+    # Unlike a new state, this also replaces the seed sequence, from which `spawn` derives further generators.
+    type(bits).__init__(bits, words)
     if is_legacy:
         generator.set_state(bits.state)  # This drops the normal deviate that it keeps in reserve.
 
