@@ -41,9 +41,9 @@ def _parts(value):
 
 def difference(actual, expected, *, is_global=False):
     """Describe one difference, or return None."""
-    pairs = [(actual, expected)]
+    pairs = [(actual, expected, is_global)]
     seen = set()
-    for one, other in pairs:
+    for one, other, has_stream in pairs:
         if one is other or (id(one), id(other)) in seen:
             continue
         seen.add((id(one), id(other)))
@@ -51,13 +51,14 @@ def difference(actual, expected, *, is_global=False):
             return f"{type(one)} instead of {type(other)}"
         if one is np.random.uniform.__self__:
             continue  # The reference says that objects use the global generator of their process.
-        if is_global and isinstance(one, GENERATORS):
+        if has_stream and isinstance(one, GENERATORS):
             continue  # Each task gets its own stream.
         summary, inner = _parts(one)
         other_summary, other_inner = _parts(other)
         if summary != other_summary:
             return f"{summary!r:.200} instead of {other_summary!r:.200} in a {type(one).__name__}"
-        pairs += zip(inner, other_inner, strict=True)
+        have_streams = has_stream or type(one) is FunctionType  # The defaults of a function count like its globals.
+        pairs += [(*pair, have_streams) for pair in zip(inner, other_inner, strict=True)]
     return None
 
 
