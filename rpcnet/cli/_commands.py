@@ -99,7 +99,7 @@ class AllCommands(click.Group):
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
-        self.commands = Commands()
+        self.commands: MutableMapping[str, click.Command] = Commands()
 
     def format_commands(self, _: Any, formatter: Any) -> None:
         """List the commands in the help, without importing them."""

@@ -41,7 +41,9 @@ from ._parameters import CommandGroup, WholeNumber, argument, option, path_type,
 
 __all__ = ["cert"]
 
-cert = CommandGroup("cert", no_args_is_help=True, help="Create a certificate authority and mTLS certificates.")
+cert: CommandGroup = CommandGroup(
+    "cert", no_args_is_help=True, help="Create a certificate authority and mTLS certificates."
+)
 
 _DAY = 86400.0
 _SKEW = 3600.0

@@ -20,7 +20,7 @@ from ._tables import print_table, table, text_of
 
 __all__ = ["keys"]
 
-keys = CommandGroup(
+keys: CommandGroup = CommandGroup(
     "keys",
     no_args_is_help=True,
     help="Rotate the gossip key on all nodes: 'install' a new one, 'use' it, 'remove' the old one.",

@@ -37,7 +37,7 @@ from ._replay import replay
 
 __all__ = ["figures_table", "report_data", "required_table", "scenarios_table", "sim"]
 
-sim = CommandGroup(
+sim: CommandGroup = CommandGroup(
     "sim",
     no_args_is_help=True,
     help="Simulate the membership protocol with many nodes in virtual time, and view saved runs.",

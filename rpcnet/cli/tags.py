@@ -14,7 +14,7 @@ from ._tables import listed
 
 __all__ = ["tags"]
 
-tags = CommandGroup("tags", no_args_is_help=True, help="Change the tags of a node while it runs.")
+tags: CommandGroup = CommandGroup("tags", no_args_is_help=True, help="Change the tags of a node while it runs.")
 
 
 @subcommand(tags, "set")
