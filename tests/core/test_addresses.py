@@ -9,8 +9,10 @@ from hypothesis import strategies as st
 from rpcnet._core.addresses import (
     check_setting,
     format_address,
+    is_link_local,
     is_literal,
     is_loopback,
+    is_own_host,
     is_wildcard,
     parse_address,
 )
@@ -128,3 +130,20 @@ def test_wildcards_and_literals_are_recognized() -> None:
 def test_a_relay_is_not_the_address_of_a_node_and_its_password_is_not_shown():
     with pytest.raises(ConfigError, match=r"address 'wss://relay\.example': is a relay, which only clients"):
         parse_address("wss://user:secret@relay.example")
+
+
+@pytest.mark.parametrize(
+    ("host", "expected"), [("fe80::1", True), ("fd00::1", False), ("169.254.0.1", False), ("fe80.example", False)]
+)
+def test_only_addresses_of_ipv6_are_link_local(host, expected):
+    assert is_link_local(host) is expected
+
+
+@pytest.mark.parametrize("header", ["LocalHost:80", "127.0.0.1", "[::1]:8080", "listed.example"])
+def test_a_host_header_may_name_this_machine_or_a_listed_name(header):
+    assert is_own_host(header, ("listed.example",))
+
+
+@pytest.mark.parametrize("header", ["other.example", "localhost.other.example", "127.0.0.1.other.example", "", "a b"])
+def test_any_other_host_header_is_foreign(header):
+    assert not is_own_host(header, ("listed.example",))

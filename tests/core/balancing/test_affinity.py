@@ -142,6 +142,11 @@ def test_a_rule_from_a_server_reads_nothing_but_keys_that_are_sent(fields):
     assert codec_of(service_with(Order)).key_in(rule, (0, Order()), {}) is None
 
 
+def test_a_rule_from_a_server_finds_a_keyword_argument_by_its_position():
+    rule = KeyRule(1, ("named_otherwise",), (None,), 8)
+    assert codec_of(service_with(str)).key_in(rule, (0,), {"value": "a"}) == "a"
+
+
 def test_a_value_that_cannot_be_a_key_is_an_error_and_not_a_call_without_a_key():
     rule = KeyRule(1, ("value", "price"), (None, None), 8)
     with pytest.raises(rpcnet.InvalidArgument, match=r"value\.price: a key must be"):

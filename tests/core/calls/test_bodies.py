@@ -291,3 +291,12 @@ def test_an_error_says_whether_its_handler_passed_it_on(is_passed_on: bool) -> N
     error = NotFound("no such thing")
     error.is_passed_on = is_passed_on
     assert decode_error(error.status, encode_error(error), never_ran=False).is_passed_on is is_passed_on
+
+
+@pytest.mark.parametrize(("options", "n_processes"), [({}, 1), ({"processes": 2}, 2), ({"pool_size": 3}, 3)])
+def test_a_hello_says_how_many_processes_run_a_method(options, n_processes) -> None:
+    services = (ServiceEntry("S", 1, (MethodEntry("m", 0, False, **options),)),)
+    limits = {"max_calls": 1, "max_message_bytes": 1}
+    hello = Hello(protocol_min=1, protocol_max=1, library="1", node_id="", boot_id=0, services=services, **limits)
+    [method] = decode_hello(encode_hello(hello)).services[0].methods
+    assert (method.n_processes, method.pool_size) == (n_processes, options.get("pool_size", 0))

@@ -41,3 +41,11 @@ def test_waiting_and_running_are_counted_separately_up_to_hours() -> None:
         meter.split("job", seconds, ran)
     job = meter.calls()["job"]
     assert (job.waits[DURATIONS.index(7200)], job.runs[DURATIONS.index(1)], sum(job.runs)) == (2, 1, 1)
+
+
+def test_declared_errors_are_counted_by_status_and_name() -> None:
+    meter = CallMeter(["hello"])
+    for name in ("SoldOut", "Closed", "SoldOut"):
+        meter.name_error("hello", Status.NOT_FOUND, name)
+        meter.end("hello", 0.25, Status.NOT_FOUND)
+    assert meter.calls()["hello"].declared == {Status.NOT_FOUND: {"SoldOut": 2, "Closed": 1}}

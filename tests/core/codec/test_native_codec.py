@@ -24,7 +24,7 @@ from _codec_pairs import RUNS, Drawing, Pair, agree_on, draw_type, draw_value, e
 from _contracts import NATIVE, Color, Page, Rights, Strange, Tree, codec
 
 import rpcnet
-from rpcnet._core.codec import bulky
+from rpcnet._core.codec import bulky, plans
 from rpcnet._core.codec import method_codec as values
 from rpcnet._core.codec.bulky import BULKY_ELEMENTS, BULKY_PART_BYTES, NATIVE_BULKY_ELEMENTS, Abandoned, Bulky
 from rpcnet._core.codec.method_codec import compile_method
@@ -583,3 +583,9 @@ def test_a_container_is_sent_as_it_was_although_another_thread_changes_it(kind: 
     at_checkpoints(change)
     assert one.decode(one.encode(value, True)) == before
     assert not value
+
+
+def test_a_plan_that_contains_itself_can_be_printed():
+    forward = plans.Forward()
+    forward.target = forward
+    assert repr(forward) == "Forward()"

@@ -5,6 +5,7 @@ import enum
 import io
 import itertools
 import json
+import sys
 from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Any, Literal, NamedTuple, NotRequired, Union
@@ -20,6 +21,7 @@ from pydantic.alias_generators import to_camel
 from typing_extensions import TypeAliasType, TypedDict
 
 from rpcnet._core.codec.copies import COPIER
+from rpcnet._core.codec.method_codec import _has_work_limit
 from rpcnet._core.codec.scalars import Mismatch
 from rpcnet._json.readers import PydanticReader
 from rpcnet._types import iterables, union_work
@@ -441,3 +443,10 @@ def test_a_pydantic_that_hides_nothing_in_an_iterable_is_reported_at_the_declara
     assert not caplog.records
     codec(model(Iterable[SecretStr]))
     assert "Model cannot be a response of the gateway" in caplog.text
+
+
+def test_the_search_for_limits_imports_nothing_in_a_program_without_pydantic(monkeypatch):
+    monkeypatch.delitem(sys.modules, "pydantic")
+    monkeypatch.delitem(sys.modules, "rpcnet._types.pydantic_classes", raising=False)
+    assert not _has_work_limit([])
+    assert "rpcnet._types.pydantic_classes" not in sys.modules

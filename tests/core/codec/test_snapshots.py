@@ -130,3 +130,26 @@ def test_an_object_with_a_finalizer_is_not_copied() -> None:
 
     value = Temporary([])
     assert Snapshot(value).copy() is value
+
+
+def test_nested_tuples_are_copied_unless_they_cannot_change() -> None:
+    inner = ([1],)
+    snapshot = Snapshot([[(inner,)], inner])  # The inner tuple is found first.
+    inner[0].clear()
+    clone = snapshot.copy()
+    assert clone == [[(([1],),)], ([1],)]
+    assert clone[0][0][0] is clone[1]
+    constant = (1, "a")
+    assert Snapshot([constant]).copy()[0] is constant
+
+
+def test_fields_and_other_slots_that_are_not_set_stay_so() -> None:
+    class Cached(Slotted):
+        __slots__ = ("cache",)
+
+    full, bare = Cached([1]), Cached([2])
+    full.cache = "kept"
+    del bare.content
+    first, second = Snapshot([full, bare]).copy()
+    assert (first.content, first.cache) == ([1], "kept")
+    assert (second is bare, hasattr(second, "content"), hasattr(second, "cache")) == (False, False, False)

@@ -18,6 +18,7 @@ from rpcnet._core.handover.messages import (
     Grant,
     Greeting,
     Lease,
+    Member,
     Receipt,
     Request,
     key_of,
@@ -726,3 +727,22 @@ def test_a_node_that_its_peer_has_forgotten_discards_all(monkeypatch):
     world.open(b, "k")
     resume(world, a, c)
     assert a.open_keys() == set()
+
+
+def test_a_node_with_a_new_boot_id_discards_its_values_and_meets_its_peers_as_a_stranger():
+    world = World()
+    a, b = world.start(2)
+    world.open(a, "k")
+    world.end(a)  # For the peers, the former member is gone.
+    a.member = Member(a.member.id, 100)
+    world.nodes[a.member] = a
+    a.machine.change_boot_id(100, world.now)
+    world.perform(a)
+    world.flow()
+    assert not world.use(a.processes[0], key_of("k"))
+    world.agree(a, b)
+    world.settle()
+    assert (a.open_keys(), a.discarded, a.machine.phase) == (set(), [(key_of("k"), 1)], Phase.SURE)
+    world.open(b, "k")
+    world.open(a, "k")
+    assert b.open_keys() == set()

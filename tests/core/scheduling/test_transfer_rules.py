@@ -138,6 +138,15 @@ def test_while_results_queue_jobs_are_taken_at_the_pace_of_the_link():
     assert not offers(scheduler, MANY, 9)
 
 
+def test_the_results_of_another_method_hold_nothing_back():
+    scheduler, caller = waiting(cost=2, running=0)
+    caller.throughput.update(0, 0, 0)
+    for _ in range(4):
+        caller.results[1] = caller.throughput.add(MB, 0)
+    caller.throughput.update(MB // 2, 4 * MB - MB // 2, 1)
+    assert offers(scheduler, MANY, 1) == 8
+
+
 def test_results_on_a_fast_link_hold_nothing_back():
     scheduler, caller = waiting(cost=0.5)
     caller.throughput.update(0, 0, 0)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 from collections.abc import Callable
 from typing import Any
 
+import pydantic
 import pytest
 from _contracts import Color, Page, Person
 from _versions import (
@@ -27,9 +29,9 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from rpcnet._core.codec.method_codec import compile_method
-from rpcnet._core.schemas.compatibility import MAX_PROBLEMS, differences
+from rpcnet._core.schemas.compatibility import MAX_PROBLEMS, changes, differences
 from rpcnet._core.schemas.contracts import schema_hash
-from rpcnet._core.schemas.schema import describe_method
+from rpcnet._core.schemas.schema import describe_method, read_description
 from rpcnet._types.annotations import check_annotation
 from rpcnet._types.levels import show
 from rpcnet.errors import ApplicationError, ConfigError, InvalidArgument
@@ -311,3 +313,18 @@ def test_the_number_of_reported_new_fields_is_limited() -> None:
 def test_a_class_with_two_dicts_of_unusual_keys_is_compatible_with_itself() -> None:
     form = version("Form", first=generic(dict, int, int), second=generic(dict, int, int))
     assert found(method(Parameter("p", form)), method(Parameter("p", form))) == []
+
+
+def test_a_class_with_extra_fields_keeps_a_field_that_it_does_not_know() -> None:
+    client = Version.of(pydantic.create_model("Book", title=str, pages=(int, 0)), [])
+    server = Version.of(pydantic.create_model("Book", title=str, __config__={"extra": "allow"}), [])
+    warnings = changes(client.description, server.description).warnings
+    assert "is not known to the server, which keeps it as an extra field" in "\n".join(warnings)
+
+
+def test_the_full_type_in_a_description_of_the_last_release_replaces_the_type() -> None:
+    description = Version.of(version("Book", title=int), []).description
+    released = copy.deepcopy(description)
+    [field] = released["definitions"]["Book"]["fields"]
+    field["full_type"], field["type"] = field["type"], {"type": "str"}
+    assert read_description(released) == read_description(description)
