@@ -1,8 +1,9 @@
-# Every target works in a fresh clone with Python >= 3.11 and make: it creates .venv and installs what it needs.
+# Every target works in a fresh clone with Python >= 3.14 and make: it creates .venv and installs what it needs.
 # `make help` lists the targets. ARGS passes arguments to the program that a target runs.
 
-PYTHON ?= $(shell for p in python3 python3.15 python3.14 python3.13 python3.12 python3.11 .venv/bin/python; do \
-	command -v $$p >/dev/null && $$p -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $$p && break; done)
+# The version in .python-version comes first, because some packages of `make test-all` have no build for later ones.
+PYTHON ?= $(shell for p in python3.14 python3 python3.15 .venv/bin/python; do \
+	command -v $$p >/dev/null && $$p -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null && echo $$p && break; done)
 VENV := .venv
 BIN := $(VENV)/bin
 CONSTRAINTS ?= constraints.txt
@@ -186,7 +187,7 @@ test-log-export: $(VENV)/.installed ## Test the log with OpenTelemetry's logging
 test-newest: prepare $(BIN)/uv ## Test Python 3.15 with the newest packages
 	.ci/versions newest $(ARGS)
 
-test-lowest: prepare $(BIN)/uv ## Test Python 3.11 with the lowest allowed packages
+test-lowest: prepare $(BIN)/uv ## Test Python 3.14 with the lowest allowed packages
 	.ci/versions lowest $(ARGS)
 
 test-windows: $(BIN)/uv ## Test a Windows build of Python under Wine
@@ -208,7 +209,7 @@ $(ENGINE): hatch_build.py $(wildcard engine/Cargo.* engine/*.rs engine/src/*.rs 
 	@$(PYTHON) hatch_build.py
 
 python:
-	@test -n "$(PYTHON)" || { echo "rpcnet needs Python 3.11 or newer on the PATH"; exit 1; }
+	@test -n "$(PYTHON)" || { echo "rpcnet needs Python 3.14 or newer on the PATH"; exit 1; }
 
 # pip before 23.3 takes several times as long to choose among the files of a package.
 $(BIN)/pip: | python

@@ -166,7 +166,7 @@ def _seed_of(item: pytest.Item) -> int:
 
 
 @pytest.hookimpl(hookwrapper=True, trylast=True)
-def pytest_pycollect_makeitem() -> Generator[None, Any, None]:
+def pytest_pycollect_makeitem() -> Generator[None, Any]:
     """Convert the async tests that use a simulated cluster to plain functions."""
     made = yield
     found = None if made.excinfo else made.get_result()
@@ -242,7 +242,7 @@ def _async_fixtures(item: pytest.Function) -> Iterator[str]:
 
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any]:
     """Record which test is running."""
     test, search = getattr(item, "obj", None), None
     if hasattr(test, "hypothesis") and _CLUSTER in getattr(item, "fixturenames", ()):
@@ -259,7 +259,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any]:
     """Add what happened, and the command that repeats it, to the report of a failed test."""
     is_ours = not {_CLUSTER, _SEED}.isdisjoint(getattr(item, "fixturenames", ()))
     notes: list[str] = getattr(call.excinfo.value, "__notes__", []) if is_ours and call.excinfo else []

@@ -37,7 +37,7 @@ MODULE = "_native.pyd" if sys.platform == "win32" else "_native.abi3.so"
 REASON = "_native_missing.txt"
 """Says why there is no engine; ``rpcnet/_net/quic/engines.py`` reads it."""
 NOTICES = "_native_licenses.txt"
-ABI = "cp311-abi3"
+ABI = "cp314-abi3"
 """The same as the feature of pyo3 in ``engine/Cargo.toml``."""
 
 _LOAD = "import importlib.util as u, sys; u.module_from_spec(u.spec_from_file_location('_native', sys.argv[1]))"

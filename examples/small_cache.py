@@ -109,7 +109,7 @@ class Cache:
         async def ask(node_id: str) -> None:
             try:
                 responses.append(await self.node.stub(Shard, node=node_id).exchange(key, offered))
-            except (rpcnet.Unavailable, rpcnet.NoWorkers, rpcnet.DeadlineExceeded):
+            except rpcnet.Unavailable, rpcnet.NoWorkers, rpcnet.DeadlineExceeded:
                 return  # The other replica may still respond.
 
         with trio.move_on_after(CALL_TIMEOUT):

@@ -14,7 +14,7 @@ import functools
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from random import Random
-from typing import Any, Literal, Protocol, TypeVar, TypeVarTuple, Unpack, cast, overload
+from typing import Any, Literal, Protocol, Unpack, cast, overload
 
 import attrs
 
@@ -50,9 +50,6 @@ from .selectors import Selector
 from .service import definition_of
 
 __all__ = ["ClientHost", "ClientOwner", "ClusterClient"]
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 
 @attrs.frozen(eq=False)
@@ -183,7 +180,7 @@ class ClusterClient:
             spill_overs=caller.spill_overs,
         )
 
-    def stub(
+    def stub[T](
         self,
         service: Callable[..., T],
         *,
@@ -329,7 +326,7 @@ class ClusterClient:
         processes: Literal["one", "all"] | None = None,
     ) -> dict[NodeInfo, Any]: ...
     @overload
-    async def call_all_workers(
+    async def call_all_workers[*Ts, T](
         self,
         method: Callable[[Any, Unpack[Ts]], Coroutine[Any, Any, T]],
         /,
@@ -340,7 +337,7 @@ class ClusterClient:
         processes: Literal["one"] | None = None,
     ) -> dict[NodeInfo, T | RpcNetError]: ...
     @overload
-    async def call_all_workers(
+    async def call_all_workers[*Ts, T](
         self,
         method: Callable[[Any, Unpack[Ts]], Coroutine[Any, Any, T]],
         /,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 
@@ -30,8 +30,6 @@ from ._util.checks import checked
 from .config import RpcConfig
 
 __all__ = ["Connection", "ConnectionStatistics", "connect"]
-
-T = TypeVar("T")
 
 
 @attrs.frozen(kw_only=True)
@@ -100,7 +98,7 @@ class Connection:
         if session is not None and session.peer_name is not None:
             self._server = session.peer_name
 
-    def stub(
+    def stub[T](
         self, service: Callable[..., T], *, timeout: float | None = None, metadata: Mapping[str, str] | None = None
     ) -> T:
         """Return a typed proxy: it has the service's methods, and each call of one goes to the server.
@@ -212,8 +210,6 @@ def connect(
 
 
 @asynccontextmanager
-async def _connected(
-    assembly: ClientAssembly, peer: OnePeer, relay: RelayUrl | None
-) -> AsyncGenerator[Connection, None]:
+async def _connected(assembly: ClientAssembly, peer: OnePeer, relay: RelayUrl | None) -> AsyncGenerator[Connection]:
     async with assembly.connect(peer, relay) as caller:
         yield Connection(assembly.ports, caller, caller.peer, assembly.name, assembly.config)

@@ -420,7 +420,7 @@ class ApplicationError(StatusError):
         return _restore, (type(self), self.args, dict(self.__dict__))
 
 
-def _fields(cls: Any) -> "tuple[attrs.Attribute[Any], ...]":
+def _fields(cls: Any) -> tuple[attrs.Attribute[Any], ...]:
     fields: tuple[attrs.Attribute[Any], ...] = attrs.fields(cls)
     return fields
 
@@ -438,7 +438,7 @@ def _without_large_fields(full_repr: Callable[[Any], str]) -> Callable[[Applicat
     return show
 
 
-def _field_repr(field: "attrs.Attribute[Any]", value: object) -> str:
+def _field_repr(field: attrs.Attribute[Any], value: object) -> str:
     if callable(field.repr):
         return field.repr(value)
     return f"<large {type(value).__name__}>" if has_more_parts(value, _MAX_SHOWN_PARTS) else repr(value)

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 
 from ._middleware.middleware import Middleware
 from ._util.blocks import AsyncOnly
@@ -46,7 +46,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Node"]
 
-T = TypeVar("T")
 
 # The imports for type checkers would load nearly all of rpcnet. At run time, forward references replace them, so that
 # `typing.get_type_hints()` still works for the methods of Node.
@@ -251,7 +250,7 @@ class Node(AsyncOnly):
         """The default client. It calls the owner of a key or else the least busy worker, with up to three attempts."""
         return self._assembly.client
 
-    def stub(
+    def stub[T](
         self,
         service: Callable[..., T],
         *,

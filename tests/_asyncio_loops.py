@@ -15,7 +15,6 @@ import trio
 
 import rpcnet.testing
 from _stepping import PATIENCE, run_program
-from _trio_asyncio import needs_trio_asyncio
 from rpcnet._asyncio.host import run_in_host
 from rpcnet._asyncio.nested import open_nested_loop
 
@@ -73,7 +72,7 @@ WAYS = {
     "asyncio": (),
     "uvloop": pytest.mark.skipif(sys.platform == "win32", reason="uvloop does not run on Windows"),
     "without-readers": (),
-    "trio": needs_trio_asyncio,
+    "trio": (),
     "simulation": (),
 }
 

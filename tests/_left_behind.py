@@ -21,8 +21,6 @@ import pytest
 import trio
 from trio._core._run import GLOBAL_RUN_CONTEXT
 
-import _trio_asyncio  # noqa: F401 - replaces functions of asyncio when it is imported, so import it before any test
-
 WATCHED = (
     *("asyncio", "asyncio.events", "os", "random", "signal", "socket", "ssl", "subprocess", "threading", "time"),
     *("trio", "trio.lowlevel", "trio.socket"),

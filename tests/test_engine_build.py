@@ -87,7 +87,7 @@ def reason_in_wheel(project: Path, **variables: str) -> str:
 @needs_cargo
 def test_a_wheel_contains_the_new_engine_and_serves_all_later_pythons(project: Path) -> None:
     tag, files = build_wheel(project)
-    assert tag.startswith(f"cp311-abi3-{sysconfig.get_platform().partition('-')[0]}")
+    assert tag.startswith(f"cp314-abi3-{sysconfig.get_platform().partition('-')[0]}")
     assert b"PyInit__native" in files[ENGINE]
     assert REASON not in files
     assert any(b"Root-Is-Purelib: false" in content for name, content in files.items() if name.endswith("/WHEEL"))
@@ -254,7 +254,7 @@ def test_a_python_without_the_stable_abi_gets_no_engine(project: Path, change: s
 
 
 @pytest.mark.skipif(shutil.which("make") is None, reason="needs make")
-@pytest.mark.parametrize("version", ["3.11", "3.12", "3.13", "3.14", "3.15"])
+@pytest.mark.parametrize("version", ["3.14", "3.15"])
 def test_make_builds_with_any_supported_python_beside_an_old_python3(project: Path, version: str) -> None:
     shutil.copy(ROOT / "Makefile", project)
     programs = project / "bin"

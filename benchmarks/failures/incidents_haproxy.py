@@ -123,7 +123,7 @@ async def traffic(stubs: list[Work], seconds: float, rng: random.Random, failed:
         try:
             with trio.fail_after(TIMEOUT):
                 await call()
-        except (OSError, rpcnet.RpcNetError, trio.TooSlowError, trio.BrokenResourceError):
+        except OSError, rpcnet.RpcNetError, trio.TooSlowError, trio.BrokenResourceError:
             failed[candidate] += 1
 
     due = trio.current_time()

@@ -15,7 +15,7 @@ import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 import attrs
 
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 __all__ = ["AsyncioLoop", "Client", "Dial", "Event", "Gate", "Loop", "Peer", "Settings", "check", "message", "messages"]
-
-T = TypeVar("T")
 
 
 @attrs.frozen(kw_only=True)
@@ -105,7 +103,7 @@ class Event(Protocol):
 class Loop(Protocol):
     """An event loop."""
 
-    def run(self, function: Callable[[], Awaitable[T]]) -> T:
+    def run[T](self, function: Callable[[], Awaitable[T]]) -> T:
         """Run an async function to completion."""
 
     def event(self) -> Event:
@@ -117,7 +115,7 @@ class Loop(Protocol):
     async def together(self, functions: Sequence[Callable[[], Awaitable[None]]]) -> None:
         """Run the functions concurrently, until all have ended."""
 
-    async def in_thread(self, function: Callable[[], T]) -> T:
+    async def in_thread[T](self, function: Callable[[], T]) -> T:
         """Run a blocking function in a thread."""
 
 
@@ -144,7 +142,7 @@ class Peer(Protocol):
 class AsyncioLoop:
     """asyncio as a :class:`Loop`."""
 
-    def run(self, function: Callable[[], Awaitable[T]]) -> T:
+    def run[T](self, function: Callable[[], Awaitable[T]]) -> T:
 
         async def main() -> T:
             return await function()
@@ -166,7 +164,7 @@ class AsyncioLoop:
             for function in functions:
                 group.create_task(one(function))
 
-    async def in_thread(self, function: Callable[[], T]) -> T:
+    async def in_thread[T](self, function: Callable[[], T]) -> T:
         """Run a blocking function in a thread."""
         return await asyncio.to_thread(function)
 

@@ -57,7 +57,7 @@ def is_right(method: str, body: bytes) -> bool:
         if method == "model":
             return np.allclose(json.loads(body), expected(method), atol=1e-5)
         return json.loads(body) == expected(method)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return False
 
 
@@ -67,7 +67,7 @@ def responds(method: str) -> bool:
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", models.PORT, timeout=_TIMEOUT)) as client:
             client.request("POST", f"/Models/{method}", _BODY, {"Content-Type": "application/json"})
             return is_right(method, client.getresponse().read())
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
 
 

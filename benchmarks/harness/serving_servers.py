@@ -102,7 +102,7 @@ def _read(path: Path) -> str:
     """Return a file of a process or thread; nothing if that has just ended."""
     try:
         return path.read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
 
 

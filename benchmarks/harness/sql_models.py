@@ -11,7 +11,7 @@ class Team(sqlmodel.SQLModel, table=True):
 
     id: int | None = sqlmodel.Field(default=None, primary_key=True)
     tags: list[str] = sqlmodel.Field(default_factory=list, sa_type=sqlmodel.JSON)
-    players: list["Player"] = sqlmodel.Relationship()
+    players: list[Player] = sqlmodel.Relationship()
 
 
 class NewPlayer(sqlmodel.SQLModel):

@@ -85,7 +85,7 @@ async def wait_ready(connect: Connect) -> None:
             try:
                 async with connect() as embed:
                     await embed("tea")
-            except (OSError, rpcnet.RpcNetError):
+            except OSError, rpcnet.RpcNetError:
                 await asyncio.sleep(0.5)
             else:
                 return

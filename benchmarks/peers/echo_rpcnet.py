@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import uvloop
 from harness.measure import Usage, usage
@@ -15,13 +15,11 @@ import rpcnet
 import rpcnet.ext.asyncio
 from peers.rpcnet_peer import TrioLoop
 
-T = TypeVar("T")
-
 
 class Uvloop(AsyncioLoop):
     """uvloop as a :class:`Loop`."""
 
-    def run(self, function: Callable[[], Awaitable[T]]) -> T:
+    def run[T](self, function: Callable[[], Awaitable[T]]) -> T:
         return uvloop.run(function())
 
 

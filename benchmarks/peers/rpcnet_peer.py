@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import TypeVar
 
 import attrs
 import numpy as np
@@ -22,13 +21,12 @@ from rpcnet._net.rpc.session import CLOSE_NORMAL
 
 SERVER = "server"
 MANY = 1_000_000
-T = TypeVar("T")
 
 
 class TrioLoop:
     """Trio as a :class:`Loop`."""
 
-    def run(self, function: Callable[[], Awaitable[T]]) -> T:
+    def run[T](self, function: Callable[[], Awaitable[T]]) -> T:
         return trio.run(function)
 
     def event(self) -> Event:
@@ -42,7 +40,7 @@ class TrioLoop:
             for function in functions:
                 nursery.start_soon(function)
 
-    async def in_thread(self, function: Callable[[], T]) -> T:
+    async def in_thread[T](self, function: Callable[[], T]) -> T:
         """Run a blocking function in a thread."""
         return await trio.to_thread.run_sync(function)
 

@@ -1,7 +1,7 @@
 //! Time, as Python passes it: seconds on the scale of Trio's clock, which may be virtual.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use quinn_proto::TimeSource;

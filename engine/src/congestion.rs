@@ -7,16 +7,16 @@
 //! * The window of BBR is bounded by what the path has delivered.
 
 use std::any::Any;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quinn_proto::congestion::{BbrConfig, Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn_proto::RttEstimator;
+use quinn_proto::congestion::{BbrConfig, Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 
 use crate::connection::MAX_BURST_BYTES;
 use crate::delivery::Delivery;
-use crate::reordering::{Reordering, MIN_THRESHOLD};
+use crate::reordering::{MIN_THRESHOLD, Reordering};
 
 /// Packets in the first window (RFC 9002, 7.2).
 const INITIAL_PACKETS: u64 = 10;

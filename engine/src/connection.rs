@@ -266,10 +266,11 @@ impl Connection {
             };
             let sent = socket.send(data, burst.segment_bytes, burst.destination, from);
             taken += sent.datagrams;
-            if sent.is_too_large && !burst.is_probe {
-                if let Some(link) = endpoint.links.get_mut(&self.id) {
-                    link.guarded(|link| link.transport.shrink_datagrams(&mut link.quic, now));
-                }
+            if sent.is_too_large
+                && !burst.is_probe
+                && let Some(link) = endpoint.links.get_mut(&self.id)
+            {
+                link.guarded(|link| link.transport.shrink_datagrams(&mut link.quic, now));
             }
         }
         Ok(taken)

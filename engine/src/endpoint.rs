@@ -24,12 +24,12 @@ use crate::allowance::Allowance;
 use crate::clock::Clock;
 use crate::ids::IdGenerator;
 use crate::link::{Link, Source};
-use crate::panics::{catch_panic, Panic};
+use crate::panics::{Panic, catch_panic};
 use crate::signatures::{PythonKey, PythonVerifier};
 #[cfg(target_os = "linux")]
 use crate::socket::{LocalAddress, Socket, Traffic};
 use crate::tls::{Handshake, Ticket, Tls};
-use crate::transport::{Settings, Transport, SAFE_BYTES};
+use crate::transport::{SAFE_BYTES, Settings, Transport};
 
 const MAX_UDP_PAYLOAD: u16 = 65527;
 /// Hosts whose datagram size is remembered.

@@ -11,7 +11,7 @@ use quinn_proto::{ConnectionHandle, Dir};
 
 use crate::activity::Activity;
 use crate::allowance::Allowance;
-use crate::panics::{catch_panic, Panic};
+use crate::panics::{Panic, catch_panic};
 #[cfg(target_os = "linux")]
 use crate::socket::LocalAddress;
 use crate::streams::Streams;
@@ -117,11 +117,12 @@ impl Link {
             self.transport.flight.confirm_handshake(); // quinn has no event for this frame
         }
         self.activity.notice_urgent_ack(now, &stats, self.quic.poll_timeout());
-        if let Some(Source { remote, address }) = source {
-            if remote != self.remote && remote == self.quic.remote_address() {
-                self.remote = remote;
-                self.address = address.clone().unbind();
-            }
+        if let Some(Source { remote, address }) = source
+            && remote != self.remote
+            && remote == self.quic.remote_address()
+        {
+            self.remote = remote;
+            self.address = address.clone().unbind();
         }
     }
 

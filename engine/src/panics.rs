@@ -1,9 +1,9 @@
 //! Turns a panic in quinn into an error, so that it ends one connection instead of the process.
 
-use std::panic::{catch_unwind, AssertUnwindSafe};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use pyo3::exceptions::PyRuntimeError;
 use pyo3::PyErr;
+use pyo3::exceptions::PyRuntimeError;
 
 /// The message of a panic. Python gets it as a `RuntimeError`.
 #[derive(Clone, Debug, PartialEq)]

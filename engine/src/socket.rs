@@ -15,7 +15,7 @@ use std::ptr::null_mut;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use libc::{c_int, cmsghdr, in6_pktinfo, in_pktinfo, iovec, mmsghdr, msghdr, socklen_t};
+use libc::{c_int, cmsghdr, in_pktinfo, in6_pktinfo, iovec, mmsghdr, msghdr, socklen_t};
 use pyo3::prelude::*;
 use socket2::{SockAddr, SockAddrStorage};
 
@@ -157,7 +157,7 @@ impl Socket {
         let mut parts: [iovec; MESSAGES] = unsafe { zeroed() };
         // SAFETY: as above.
         let mut headers: [mmsghdr; MESSAGES] = unsafe { zeroed() };
-        for (index, buffer) in self.buffer.chunks_exact_mut(MESSAGE_BYTES).enumerate() {
+        for (index, buffer) in self.buffer.as_chunks_mut::<MESSAGE_BYTES>().0.iter_mut().enumerate() {
             parts[index].iov_base = buffer.as_mut_ptr().cast();
             parts[index].iov_len = buffer.len();
             let header = &mut headers[index].msg_hdr;
@@ -341,11 +341,7 @@ fn send_message(
     header.msg_controllen = used as _;
     // SAFETY: the header describes memory that outlives the call.
     let sent = unsafe { libc::sendmsg(descriptor, &raw const header, 0) };
-    if sent < 0 {
-        Err(Error::last_os_error())
-    } else {
-        Ok(())
-    }
+    if sent < 0 { Err(Error::last_os_error()) } else { Ok(()) }
 }
 
 /// Read the size of joined datagrams, and where they arrived.
@@ -353,23 +349,26 @@ fn send_message(
 /// # Safety
 /// The kernel must have filled in the header's control messages.
 unsafe fn read_control(header: &msghdr, message: &mut Message) {
-    let mut at = libc::CMSG_FIRSTHDR(header);
-    while let Some(one) = at.as_ref() {
-        let data = libc::CMSG_DATA(at);
-        match (one.cmsg_level, one.cmsg_type) {
-            (libc::SOL_UDP, libc::UDP_GRO) => {
-                message.segment_bytes = data.cast::<c_int>().read_unaligned() as usize;
+    // SAFETY: the kernel has written each message's length, and the macros stay within the header's buffer.
+    unsafe {
+        let mut at = libc::CMSG_FIRSTHDR(header);
+        while let Some(one) = at.as_ref() {
+            let data = libc::CMSG_DATA(at);
+            match (one.cmsg_level, one.cmsg_type) {
+                (libc::SOL_UDP, libc::UDP_GRO) => {
+                    message.segment_bytes = data.cast::<c_int>().read_unaligned() as usize;
+                }
+                (level @ libc::IPPROTO_IP, kind @ libc::IP_PKTINFO)
+                | (level @ libc::IPPROTO_IPV6, kind @ libc::IPV6_PKTINFO) => {
+                    #[allow(clippy::unnecessary_cast)] // not with musl
+                    let size = one.cmsg_len as usize - libc::CMSG_LEN(0) as usize;
+                    let data = std::slice::from_raw_parts(data, size).to_vec();
+                    message.info = Some(ControlMessage { level, kind, data });
+                }
+                _ => {}
             }
-            (level @ libc::IPPROTO_IP, kind @ libc::IP_PKTINFO)
-            | (level @ libc::IPPROTO_IPV6, kind @ libc::IPV6_PKTINFO) => {
-                #[allow(clippy::unnecessary_cast)] // not with musl
-                let size = one.cmsg_len as usize - libc::CMSG_LEN(0) as usize;
-                let data = std::slice::from_raw_parts(data, size).to_vec();
-                message.info = Some(ControlMessage { level, kind, data });
-            }
-            _ => {}
+            at = libc::CMSG_NXTHDR(header, at);
         }
-        at = libc::CMSG_NXTHDR(header, at);
     }
 }
 
@@ -414,9 +413,5 @@ fn set_option(descriptor: RawFd, level: c_int, name: c_int, value: c_int) -> Res
     let pointer: *const c_int = &raw const value;
     // SAFETY: the value has the size that is passed.
     let done = unsafe { libc::setsockopt(descriptor, level, name, pointer.cast(), size_of::<c_int>() as socklen_t) };
-    if done == 0 {
-        Ok(())
-    } else {
-        Err(Error::last_os_error())
-    }
+    if done == 0 { Ok(()) } else { Err(Error::last_os_error()) }
 }

@@ -8,14 +8,14 @@ use quinn_proto::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn_proto::{ClientConfig, ConnectionHandle, DatagramEvent, EndpointConfig, Event, ServerConfig};
 use quinn_proto::{StreamEvent, StreamId};
 use ring::signature::{Ed25519KeyPair, KeyPair};
-use rustls::pki_types::PrivateKeyDer;
 use rustls::DigitallySignedStruct;
+use rustls::pki_types::PrivateKeyDer;
 
 use crate::clock::Clock;
 use crate::signatures::FallbackVerifier;
 use crate::streams::{Input, Streams};
 use crate::tls::{Handshake, Ticket, Tls};
-use crate::transport::{Settings, Transport, SAFE_BYTES};
+use crate::transport::{SAFE_BYTES, Settings, Transport};
 
 pub const WALL_START: f64 = 1e9;
 pub const TICKET_LIFETIME: f64 = 3600.0;

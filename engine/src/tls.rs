@@ -15,7 +15,7 @@ use pyo3::prelude::*;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ClientSessionStore, ResolvesClientCert, Resumption};
 use rustls::client::{Tls12ClientSessionValue, Tls13ClientSessionValue};
-use rustls::crypto::{ring, verify_tls13_signature, CryptoProvider};
+use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, ResolvesServerCert, StoresServerSessions};
@@ -496,7 +496,7 @@ impl StoresServerSessions for ServerTickets {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{set_credentials, Network, MAX_SESSIONS, TICKET_LIFETIME, WALL_START};
+    use crate::testing::{MAX_SESSIONS, Network, TICKET_LIFETIME, WALL_START, set_credentials};
 
     const CERTIFICATE_EXPIRY: f64 = WALL_START + 1e6;
 

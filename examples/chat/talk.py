@@ -49,7 +49,7 @@ class Talk:
         for outbox in tuple(self._outboxes):
             try:
                 outbox.send_nowait(message)
-            except (trio.WouldBlock, trio.BrokenResourceError):
+            except trio.WouldBlock, trio.BrokenResourceError:
                 # The participant reads too slowly, or the link is already ending. Closing its outbox ends the link.
                 self._outboxes.discard(outbox)
                 outbox.close()

@@ -137,7 +137,7 @@ class ClientAssembly:
         self._middleware = tuple(check_middleware(middleware))
 
     @asynccontextmanager
-    async def connect(self, peer: OnePeer, relay: RelayUrl | None = None) -> AsyncGenerator[OnePeerCaller, None]:
+    async def connect(self, peer: OnePeer, relay: RelayUrl | None = None) -> AsyncGenerator[OnePeerCaller]:
         """Connect to one server or node, or through a relay to a member, and yield the caller for it."""
         environment = current_environment()
         self._rng = environment.rng()
@@ -181,7 +181,7 @@ class ClientAssembly:
         is_required: bool = True,
         begins_after: trio.Event | None = None,
         **policies: Any,
-    ) -> AsyncGenerator[ClusterClient, None]:
+    ) -> AsyncGenerator[ClusterClient]:
         """Follow a cluster through one of its nodes, and yield a client.
 
         Args:

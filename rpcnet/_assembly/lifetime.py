@@ -53,9 +53,7 @@ async def _wait_started(started: trio.Event, start_errors: list[Exception]) -> N
 
 
 @asynccontextmanager
-async def serving(
-    services: Services, enter: Callable[[], Awaitable[None]], name: str = ""
-) -> AsyncGenerator[None, None]:
+async def serving(services: Services, enter: Callable[[], Awaitable[None]], name: str = "") -> AsyncGenerator[None]:
     """Run services around a body.
 
     Args:
@@ -105,7 +103,7 @@ async def serving(
 
 
 @asynccontextmanager
-async def _ungrouped_interrupt() -> AsyncGenerator[None, None]:
+async def _ungrouped_interrupt() -> AsyncGenerator[None]:
     """Replace an exception group that only contains a ``KeyboardInterrupt`` with that interrupt."""
     try:
         yield

@@ -133,7 +133,7 @@ class LocalPool(ProcessPool):
     @asynccontextmanager
     async def served(
         self, security: Security, config: NodeConfig, name: str = "local", tags: Mapping[str, str] | None = None
-    ) -> AsyncGenerator[Node, None]:
+    ) -> AsyncGenerator[Node]:
         """Start the worker processes and their node for the duration of a block. Call :meth:`launching` first."""
         from rpcnet.node import Node  # noqa: PLC0415 - must not be imported before the fork server starts
 

@@ -97,7 +97,7 @@ class ProcessPools:
     @asynccontextmanager
     async def running(
         self, name: str, config: NodeConfig, draining: trio.Event, about_node: Mapping[str, object]
-    ) -> AsyncGenerator[None, None]:
+    ) -> AsyncGenerator[None]:
         """Run the worker processes for the duration of a block, which begins when each pool has its first process.
 
         Args:

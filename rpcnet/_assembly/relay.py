@@ -36,7 +36,7 @@ _MIN_REVIEW_INTERVAL = 0.02
 @asynccontextmanager
 async def open_relay(
     bind: str, seeds: Sequence[str], security: Security | None, limits: RelayLimits
-) -> AsyncGenerator[tuple[Relay, str], None]:
+) -> AsyncGenerator[tuple[Relay, str]]:
     """Run a relay for the duration of a block, and yield it with its ``ws://`` URL.
 
     The block does not wait for the cluster. The relay keeps trying to reach it in the background.

@@ -378,7 +378,7 @@ class WorkerProcessAssembly:
         self._socket.tell(Message.METRICS, families)
 
     @asynccontextmanager
-    async def _open_client(self) -> AsyncGenerator[ClientAssembly | None, None]:
+    async def _open_client(self) -> AsyncGenerator[ClientAssembly | None]:
         """Give ``current_node()`` its client, so that services can create stubs while they start.
 
         The client only connects when the node runs. The result is None if the parent is a standalone server.

@@ -48,7 +48,7 @@ class GuestDriver:
                 self._guest.report_to(self._schedule, self._close)  # called when Trio has new work, and when it ends
                 self._schedule()
                 return
-        except (AttributeError, NotImplementedError):  # no epoll, another Trio, or a loop without readers
+        except AttributeError, NotImplementedError:  # no epoll, another Trio, or a loop without readers
             self._is_declined = True
         self._loop.call_soon(tick)
 

@@ -15,7 +15,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterable, Awaitable, Callable
 from contextvars import Context, copy_context
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 import trio
 from outcome import Error, Outcome, Value, capture
@@ -27,10 +27,8 @@ from rpcnet.errors import CallCancelled
 
 from .bridge import AsyncioBridge
 
-T = TypeVar("T")
 
-
-async def run_in_host(bridge: AsyncioBridge, function: Callable[[], Awaitable[T]]) -> T:
+async def run_in_host[T](bridge: AsyncioBridge, function: Callable[[], Awaitable[T]]) -> T:
     """Run an asyncio function in the loop, with a copy of the context of this Trio task.
 
     Raises:
@@ -44,7 +42,7 @@ async def run_in_host(bridge: AsyncioBridge, function: Callable[[], Awaitable[T]
     return result
 
 
-class _HostedTask(Generic[T]):
+class _HostedTask[T]:
     """An asyncio task for which the current Trio task waits.
 
     The loop calls :meth:`begin`, which creates the asyncio task. When that task ends, :meth:`_on_done` resumes the Trio
@@ -96,7 +94,7 @@ class _HostedTask(Generic[T]):
             trio.lowlevel.reschedule(self._trio_task, _outcome_of(task, self._raise_cancel))
 
 
-async def _without_exit(function: Callable[[], Awaitable[T]]) -> Outcome[T]:
+async def _without_exit[T](function: Callable[[], Awaitable[T]]) -> Outcome[T]:
     """Run a function, and return ``SystemExit`` as an outcome. If a task raised it, asyncio would stop the loop."""
     try:
         return Value(await function())
@@ -104,7 +102,7 @@ async def _without_exit(function: Callable[[], Awaitable[T]]) -> Outcome[T]:
         return Error(error)
 
 
-def _outcome_of(done: asyncio.Task[Outcome[T]], cancel: Callable[[], object] | None) -> Outcome[Any]:
+def _outcome_of[T](done: asyncio.Task[Outcome[T]], cancel: Callable[[], object] | None) -> Outcome[Any]:
     """Return the outcome for the Trio task. ``cancel`` is set if Trio itself has cancelled the asyncio task."""
     if not done.cancelled():
         error = done.exception()
@@ -114,7 +112,7 @@ def _outcome_of(done: asyncio.Task[Outcome[T]], cancel: Callable[[], object] | N
     return capture(cancel)  # raises trio.Cancelled, which cannot be created in any other way
 
 
-class CallerIterator(Generic[T]):
+class CallerIterator[T]:
     """Iterates an asyncio iterable from Trio.
 
     A single asyncio task iterates and closes the iterable, so that a generator may keep timeouts and task groups open

@@ -38,7 +38,7 @@ import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -47,7 +47,6 @@ from rpcnet._util.blocks import AsyncOnlyStream, StreamClosed
 from .bridge import AsyncioBridge, BridgedTask
 from .guest import acquire_bridge
 
-T = TypeVar("T")
 _ENTERING = ("__aenter__", "enter_async_context")
 """The functions that enter a block for their caller: those of a context manager and of ``AsyncExitStack``."""
 
@@ -58,7 +57,7 @@ class TrioReader:
     _block: BridgedBlock[Any] | None = None
     """The block that has opened the iterator, if any."""
 
-    async def _read_in_trio(self, bridge: AsyncioBridge, read: Callable[[], Awaitable[T]]) -> T:
+    async def _read_in_trio[T](self, bridge: AsyncioBridge, read: Callable[[], Awaitable[T]]) -> T:
         """Run ``read`` in Trio. If the block around the iterator has failed, raise the block's error instead."""
         if self._block is None:
             return await bridge.call(read)
@@ -74,7 +73,7 @@ class TrioReader:
             raise
 
 
-class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
+class BridgedBlock[T](AsyncOnlyStream, AbstractAsyncContextManager[T]):
     """A Trio context manager for asyncio.
 
     Args:

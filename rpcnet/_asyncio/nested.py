@@ -1,8 +1,7 @@
 """An asyncio loop inside a Trio program, provided by trio-asyncio or by a simulation.
 
-This is the opposite of ``guest.py``, and is used when a Trio program serves an asyncio service. Only this file imports
-trio-asyncio, and only when a service needs it: it is an optional dependency, and importing it changes asyncio for the
-whole process.
+This is the opposite of ``guest.py``, and is used when a Trio program serves an asyncio service. trio-asyncio is an
+optional dependency, so it is only imported when a service needs it.
 
 A *bridge* (``bridge.py``) lets the tasks of that loop run functions in Trio.
 """
@@ -22,9 +21,7 @@ from rpcnet._util.observers import run_observer
 from rpcnet.errors import ConfigError
 
 from .bridge import AsyncioBridge, BridgedTask
-
-_FIRST_WITHOUT_TRIO_ASYNCIO = (3, 14)
-"""The first version of Python on which trio-asyncio does not run."""
+from .trio_asyncio_import import import_trio_asyncio
 
 
 class NestedLoop(AsyncioBridge):
@@ -54,23 +51,23 @@ class NestedLoop(AsyncioBridge):
 
 
 @asynccontextmanager
-async def open_nested_loop(user: str) -> AsyncGenerator[AsyncioBridge, None]:
+async def open_nested_loop(user: str) -> AsyncGenerator[AsyncioBridge]:
     """Run a loop for the duration of a block. Tasks that are left in it are cancelled.
 
     Args:
         user: the method or middleware that needs it, for the error.
 
     Raises:
-        ConfigError: trio-asyncio is not installed, or does not run on this Python.
+        ConfigError: trio-asyncio is not installed.
     """
     if (simulation := run_observer.get()) is not None:
         async with simulation.open_asyncio_loop() as bridge:
             yield bridge
         return
     try:
-        import trio_asyncio  # noqa: PLC0415 - an extra
-    except (ImportError, AttributeError) as error:  # the second if it uses a name that asyncio has removed
-        raise ConfigError(f"{user} runs under asyncio{_remedy(error)}") from error
+        trio_asyncio = import_trio_asyncio()
+    except ImportError as error:
+        raise ConfigError(f"{user} runs under asyncio{_remedy()}") from error
     async with trio.open_nursery() as nursery:  # outside, because asyncio tasks may need Trio while they clean up
         async with trio_asyncio.open_loop() as loop:
             # The exception handler of trio-asyncio would raise into Trio, and so end the node.
@@ -79,15 +76,14 @@ async def open_nested_loop(user: str) -> AsyncGenerator[AsyncioBridge, None]:
         nursery.cancel_scope.cancel()
 
 
-def _remedy(error: Exception) -> str:
+def _remedy() -> str:
     """Return the end of the error message, which says what to do after trio-asyncio could not be imported."""
     if is_asyncio_imported_late():
         return (
             ", but it was imported after the event loop had started without asyncio; "
             "import the service at the top of the application's module, not inside its factory"
         )
-    alternatives = "serve it with `rpcnet run` and @rpcnet.service(asyncio=True), or with rpcnet.ext.asyncio.Node"
-    if isinstance(error, ModuleNotFoundError) and sys.version_info[:2] < _FIRST_WITHOUT_TRIO_ASYNCIO:
-        return f": pip install trio-asyncio, or {alternatives}"
-    version = f"{sys.version_info[0]}.{sys.version_info[1]}"
-    return f", but trio-asyncio does not run on Python {version} ({error}); {alternatives}, or use Python 3.11 to 3.13"
+    return (
+        ": pip install trio-asyncio, or serve it with `rpcnet run` and @rpcnet.service(asyncio=True), "
+        "or with rpcnet.ext.asyncio.Node"
+    )

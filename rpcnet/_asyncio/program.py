@@ -5,14 +5,11 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from .guest import Guest
 
-T = TypeVar("T")
 
-
-def run_as_guest(main: Callable[[], Awaitable[T]]) -> T:
+def run_as_guest[T](main: Callable[[], Awaitable[T]]) -> T:
     """Run a Trio function in a new asyncio loop, which is uvloop's if that is installed, and return its result."""
 
     async def host() -> T:

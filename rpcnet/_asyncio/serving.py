@@ -93,7 +93,7 @@ async def _close(iterator: object) -> None:
 
 
 @asynccontextmanager
-async def entered_in_asyncio(service: AbstractAsyncContextManager[Any]) -> AsyncGenerator[None, None]:
+async def entered_in_asyncio(service: AbstractAsyncContextManager[Any]) -> AsyncGenerator[None]:
     """Enter an asyncio context manager for the duration of a Trio block; if it fails meanwhile, so does the block."""
     entered = trio.Event()
     leave = asyncio.Event()

@@ -423,7 +423,7 @@ def _key_of(secret: bytes | str) -> GossipKey:
     if isinstance(secret, str):
         try:
             secret = base64.b64decode(secret.strip(), validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             secret = b""  # `GossipKey.of` rejects this, with a message that does not show the secret.
     if not isinstance(secret, bytes):
         raise SecurityError(f"a key must be bytes, or text in base64, not {type(secret).__name__}")

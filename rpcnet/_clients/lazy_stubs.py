@@ -85,7 +85,7 @@ class _UnusedMethod(functools.partial[Any]):
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
 
-    def __get__(self, stub: LazyStub | None, owner: type | None = None) -> Any:
+    def __get__(self, stub: LazyStub | None, owner: type | None = None) -> Any:  # type: ignore[override]
         if stub is None:
             return self
         method = stub._make_method(self._name)  # noqa: SLF001 - public names belong to the service

@@ -25,7 +25,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import partial
 from threading import get_ident
-from typing import Any, Generic, ParamSpec, TypeVar, overload
+from typing import Any, overload
 
 import msgspec
 import trio
@@ -43,8 +43,6 @@ from .captured import ArgumentCopies
 from .remote_methods import NamedByClass, StreamNamedByClass, StubMaker, remote_method
 from .stubs import RemoteMethod
 
-_T = TypeVar("_T")
-
 
 class ChildSettings(msgspec.Struct, frozen=True, eq=False):
     """Settings that are shared by all children of a nursery."""
@@ -54,7 +52,7 @@ class ChildSettings(msgspec.Struct, frozen=True, eq=False):
     cleanup_timeout: float
     """Seconds that the handler of a cancelled child has to end."""
 
-    async def run(self, call: Callable[[], Awaitable[_T]]) -> _T:
+    async def run[T](self, call: Callable[[], Awaitable[T]]) -> T:
         """Make a child's call when it may start, and return when the handler has ended, whatever ended the call."""
         cleanup = Cleanup(self.cleanup_timeout)  # collects the cancelled calls whose handlers are still running
         cleanup.open()  # This applies to the calls that the current task makes from now on.
@@ -66,7 +64,7 @@ class ChildSettings(msgspec.Struct, frozen=True, eq=False):
                 raise
 
 
-class RemoteTask(Generic[_T]):
+class RemoteTask[T]:
     """One child of a :class:`ClusterNursery`: a handler that runs on another node."""
 
     def __init__(self, method: str) -> None:
@@ -76,7 +74,7 @@ class RemoteTask(Generic[_T]):
         """Cancels only this child, which is not a failure. A deadline set before the next checkpoint is sent along."""
         self._thread = get_ident()
         self._ended = trio.Event()
-        self._values: list[_T] = []
+        self._values: list[T] = []
         """Empty until the child has a result, which may be None."""
         self._error: BaseException | None = None
 
@@ -97,7 +95,7 @@ class RemoteTask(Generic[_T]):
             return "runs"
         return "was cancelled" if self._error is None else f"failed with {type(self._error).__name__}"
 
-    def result(self) -> _T:
+    def result(self) -> T:
         """Return the result.
 
         Raises:
@@ -107,7 +105,7 @@ class RemoteTask(Generic[_T]):
             raise RuntimeError(f"{self.method} has no result: it {self._state}") from self._error
         return self._values[0]
 
-    async def wait(self) -> _T:
+    async def wait(self) -> T:
         """Wait for the end of the child and return the result. A checkpoint; cancelling does not affect the child.
 
         Raises:
@@ -119,7 +117,7 @@ class RemoteTask(Generic[_T]):
         await trio.lowlevel.checkpoint()  # if the child has failed, the nursery's cancellation is raised here
         return self.result()
 
-    async def _run(self, call: Callable[[], Awaitable[_T]], settings: ChildSettings) -> None:
+    async def _run(self, call: Callable[[], Awaitable[T]], settings: ChildSettings) -> None:
         """Make the call in the child's task, and store its outcome. An error also goes on to the nursery."""
         try:
             with self.cancel_scope:
@@ -193,7 +191,6 @@ class StartingChild:
             raise RuntimeError(f"{self._method} ended without reporting that it had started: it has to yield a value")
 
 
-_P = ParamSpec("_P")
 _MAX_METHODS = 256
 
 
@@ -226,17 +223,17 @@ class ClusterNursery:
         return self._nursery.cancel_scope
 
     @overload
-    def start_soon(
+    def start_soon[**P, T](
         self,
-        method: NamedByClass[_P, _T],
+        method: NamedByClass[P, T],
         /,
-        *args: _P.args,
-        **kwargs: _P.kwargs,
-    ) -> RemoteTask[_T]: ...
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> RemoteTask[T]: ...
     @overload
-    def start_soon(
-        self, method: Callable[_P, Coroutine[Any, Any, _T]], /, *args: _P.args, **kwargs: _P.kwargs
-    ) -> RemoteTask[_T]: ...
+    def start_soon[**P, T](
+        self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> RemoteTask[T]: ...
     def start_soon(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> RemoteTask[Any]:
         """Run a method on another node as a child of this nursery, and return immediately.
 
@@ -265,21 +262,21 @@ class ClusterNursery:
         return task
 
     @overload
-    async def start(
+    async def start[**P, T](
         self,
-        method: StreamNamedByClass[_P, _T],
+        method: StreamNamedByClass[P, T],
         /,
-        *args: _P.args,
-        **kwargs: _P.kwargs,
-    ) -> _T: ...
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> T: ...
     @overload
-    async def start(
+    async def start[**P, T](
         self,
-        method: Callable[_P, AbstractAsyncContextManager[AsyncIterator[_T]]],
+        method: Callable[P, AbstractAsyncContextManager[AsyncIterator[T]]],
         /,
-        *args: _P.args,
-        **kwargs: _P.kwargs,
-    ) -> _T: ...
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> T: ...
     @sends_arguments
     async def start(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a method on another node as a child of this nursery, and wait until it reports that it has started.
@@ -359,7 +356,7 @@ def _check_timeout(timeout: object) -> None:
 
 
 @asynccontextmanager
-async def _opened(stub_of: StubMaker, where: Selector, settings: ChildSettings) -> AsyncGenerator[ClusterNursery, None]:
+async def _opened(stub_of: StubMaker, where: Selector, settings: ChildSettings) -> AsyncGenerator[ClusterNursery]:
     try:
         async with trio.open_nursery() as nursery:
             yield ClusterNursery(nursery, stub_of, where, settings)

@@ -21,7 +21,6 @@ waits in ``_start_in_turn`` or else in ``_wait_for_peer``. After a failed attemp
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Generic, TypeVar
 
 import trio
 
@@ -34,10 +33,8 @@ from .attempt import Attempt
 from .contracts import Incompatible
 from .targets import Peer, Request, Target
 
-P = TypeVar("P", bound=Peer)
 
-
-class PeerChoice(ABC, Generic[P]):
+class PeerChoice[P: Peer](ABC):
     """The methods that a subclass of ``Caller`` implements. The defaults suit a caller that has a single peer."""
 
     # --- choosing a peer
@@ -76,7 +73,7 @@ class PeerChoice(ABC, Generic[P]):
         """
         return None
 
-    async def _wait_for_connection(self, target: Target, *, is_early: bool) -> None:
+    async def _wait_for_connection(self, target: Target, *, is_early: bool) -> None:  # noqa: B027 - optional
         """Before an attempt, wait for a usable connection, dialling again if needed. By default, do not wait.
 
         ``is_early`` says whether a connection may be used before its handshake has ended (QUIC's 0-RTT).
@@ -98,7 +95,7 @@ class PeerChoice(ABC, Generic[P]):
         """Return the chosen peer, or another peer if it is full; None if the call has been queued for a slot."""
         return peer
 
-    def _take_slot(self, attempt: Attempt[P], session: ClientSession, method: MethodEntry) -> None:
+    def _take_slot(self, attempt: Attempt[P], session: ClientSession, method: MethodEntry) -> None:  # noqa: B027
         """Let a loose attempt take a slot just before it is sent. Raise ``Returned`` if the peer has no free slot."""
 
     def _goes_back(self, attempt: Attempt[P], peer: P, error: StatusError) -> bool:

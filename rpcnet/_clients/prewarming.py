@@ -61,7 +61,7 @@ class WarmBlock(msgspec.Struct, frozen=True, eq=False, kw_only=True):
     """The ids of the workers that are being dialled."""
 
     @asynccontextmanager
-    async def kept(self) -> AsyncGenerator[None, None]:
+    async def kept(self) -> AsyncGenerator[None]:
         """Keep connections open during a block, which starts when the first ones are open, or after ``max_wait``."""
         outcome: list[BaseException] = []  # the error that has ended the block, if any
         ready = trio.Event()

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial, wraps
-from typing import ParamSpec, get_args
+from typing import get_args
 
 import trio
 
@@ -28,10 +28,8 @@ from rpcnet.events import ClusterEvent, NodeInfo, NodeState
 from rpcnet.selectors import Selector
 from rpcnet.service import definition_of
 
-P = ParamSpec("P")
 
-
-def _internal(n_parts: int, advice: str) -> Callable[[Callable[P, None]], Callable[P, None]]:
+def _internal[**P](n_parts: int, advice: str) -> Callable[[Callable[P, None]], Callable[P, None]]:
     """Decorate a constructor that only rpcnet calls, with ``n_parts`` arguments.
 
     An application that calls it with another number of arguments gets the advice, instead of the names of internals.
@@ -150,7 +148,7 @@ class NodeRegistry:
         return Block(self._subscribe(wanted if kinds else (ClusterEvent,)), usage, self._hub.thread)
 
     @asynccontextmanager
-    async def _subscribe(self, kinds: tuple[type[ClusterEvent], ...]) -> AsyncGenerator[EventStream, None]:
+    async def _subscribe(self, kinds: tuple[type[ClusterEvent], ...]) -> AsyncGenerator[EventStream]:
         mailbox = self._hub.subscribe(kinds, self.nodes())
         try:
             yield EventStream(mailbox)

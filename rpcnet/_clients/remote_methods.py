@@ -14,40 +14,37 @@ import inspect
 import types
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
-from typing import Any, ParamSpec, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias
 
 from rpcnet.errors import ConfigError
 from rpcnet.service import contract_of_method
 
 from .stubs import RemoteMethod
 
-_P = ParamSpec("_P")
-_T_co = TypeVar("_T_co", covariant=True)
-
 StubMaker: TypeAlias = Callable[[type], object]
 """Makes the stub of a service, given its class."""
 
 
-class NamedByClass(Protocol[_P, _T_co]):
+class NamedByClass[**P, T](Protocol):
     """The type of ``Hashing.digest`` for type checkers, if it is awaited.
 
     The first parameter is named ``self``. That distinguishes such a function from a stub's method, whose first
     parameter is an ordinary argument.
     """
 
-    def __call__(this, self: Any, *args: _P.args, **kwargs: _P.kwargs) -> Coroutine[Any, Any, _T_co]:  # noqa: N805
+    def __call__(this, self: Any, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:  # noqa: N805
         """Call it."""
 
 
-class StreamNamedByClass(Protocol[_P, _T_co]):
+class StreamNamedByClass[**P, T](Protocol):
     """The type of ``Feed.news`` for type checkers, if its result is a stream."""
 
     def __call__(
         this,  # noqa: N805
         self: Any,
-        *args: _P.args,
-        **kwargs: _P.kwargs,
-    ) -> AbstractAsyncContextManager[AsyncIterator[_T_co]]:
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> AbstractAsyncContextManager[AsyncIterator[T]]:
         """Call it."""
 
 

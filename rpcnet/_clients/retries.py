@@ -68,7 +68,7 @@ _INHERITED = (
 )
 
 
-class RetryingCaller(PeerChoice[P]):
+class RetryingCaller[P: Peer](PeerChoice[P]):
     """The part of ``Caller`` that retries calls, and explains their errors. The arguments are documented there."""
 
     def __init__(self, endpoint: Endpoint, retry: RetryPolicy, rng: Random) -> None:
@@ -107,7 +107,7 @@ class RetryingCaller(PeerChoice[P]):
 
     # --- the first attempt
 
-    async def _with_retries(self, attempt: Attempt[P], outcome_of: Complete[P, T]) -> T:
+    async def _with_retries[T](self, attempt: Attempt[P], outcome_of: Complete[P, T]) -> T:
         """Wait for the first attempt of a call, retry as far as the policy allows, and return the outcome."""
         try:
             if attempt.peer is None and not await attempt.wait_for_start():
@@ -155,7 +155,7 @@ class RetryingCaller(PeerChoice[P]):
 
     # --- further attempts
 
-    async def _retry_after(self, error: StatusError, attempt: Attempt[P], outcome_of: Complete[P, T]) -> T:
+    async def _retry_after[T](self, error: StatusError, attempt: Attempt[P], outcome_of: Complete[P, T]) -> T:
         """Retry after a failed attempt, as far as the policy allows, or raise its error."""
         try:
             return await self._retry_loop(error, attempt, outcome_of)
@@ -165,7 +165,7 @@ class RetryingCaller(PeerChoice[P]):
         finally:
             del error, attempt  # the traceback refers to this frame
 
-    async def _retry_loop(self, error: StatusError, attempt: Attempt[P], outcome_of: Complete[P, T]) -> T:
+    async def _retry_loop[T](self, error: StatusError, attempt: Attempt[P], outcome_of: Complete[P, T]) -> T:
         """Start further attempts until one succeeds. If no further attempt is possible, raise the last failure."""
         request = self.request_of(attempt)
         target = attempt.target

@@ -9,13 +9,11 @@ that only the tasks of a node exchange.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import ClassVar, Generic, TypeVar
+from typing import ClassVar
 
 import attrs
 
 from rpcnet.events import ClusterEvent
-
-T = TypeVar("T")
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -42,7 +40,7 @@ class LoadReported(Signal):
 
 
 @attrs.frozen(eq=False, repr=False)
-class Result(Signal, Generic[T]):
+class Result[T](Signal):
     """The reply to a command: its value, or the error that the caller gets."""
 
     value: T | None = None
@@ -54,7 +52,7 @@ def _ignore(_: object) -> None:
 
 
 @attrs.frozen(eq=False, repr=False)
-class Command(Signal, Generic[T]):
+class Command[T](Signal):
     """A request of the application, which gets exactly one :class:`Result`."""
 
     reply: Callable[[Result[T]], None] = attrs.field(default=_ignore, kw_only=True, eq=False, repr=False)

@@ -11,9 +11,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Hashable
 from math import floor
-from typing import Generic, TypeVar
 
-K = TypeVar("K", bound=Hashable)
 _SMALL_HEAP = 64
 _USUAL_STEP = 0.5
 _ROUNDING = 0.001  # A time that is only this share of an interval ahead counts as reached.
@@ -51,7 +49,7 @@ class WakeUps:
         return at if seconds < self.step else self.next(self.step, at - self.step / 2)
 
 
-class Timers(Generic[K]):
+class Timers[K: Hashable]:
     """Due times by key, with one timer per key."""
 
     def __init__(self) -> None:

@@ -43,7 +43,7 @@ def encode_table(table: pa.Table) -> memoryview:
     table = in_one_chunk(_cast(table, _without_view))
     try:
         stream = _written(table)
-    except (ValueError, pa.ArrowException):
+    except ValueError, pa.ArrowException:
         # If the writer has failed because of an unsupported type, checking the schema alone raises a better error.
         # Unlike pyarrow's, that error names the column.
         check_stream(memoryview(table.schema.serialize()).cast("B"))
@@ -182,7 +182,7 @@ def in_one_chunk(table: pa.Table) -> pa.Table:
     """
     try:
         joined = table.combine_chunks()
-    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):  # Some dictionaries cannot be joined as they are.
+    except pa.ArrowInvalid, pa.ArrowNotImplementedError:  # Some dictionaries cannot be joined as they are.
         joined = table
         for index in range(table.num_columns):
             single = _joined(table.select([index]))

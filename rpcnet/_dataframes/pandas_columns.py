@@ -32,7 +32,6 @@ import datetime as dt
 import decimal
 import functools
 import importlib
-import itertools
 import math
 import operator
 import re
@@ -468,7 +467,7 @@ def unpack_axis(sent: Any) -> Any:
             return pd.RangeIndex.from_range(range(start, stop, step), name=unpack_cell(name))
         case ["levels", ["list", *names], list(axes), list(codes)]:
             levels = list(map(_unpack_level, axes))
-            codes = list(itertools.starmap(_codes, zip(codes, levels, strict=True)))
+            codes = list(map(_codes, codes, levels, strict=True))
             if len(set(map(len, codes))) == 1:  # Each level must have a code for each row.
                 return pd.MultiIndex(levels, codes, names=list(map(unpack_cell, names)), verify_integrity=False)
         case ["labels", name, column, None | str() as frequency]:

@@ -144,7 +144,7 @@ def _free_values(series: Any) -> int:
         array = series.to_arrow()
         size = array.get_total_buffer_size()
         check_sizes(array)
-    except (ValueError, pa.ArrowException):
+    except ValueError, pa.ArrowException:
         # The exported array is invalid, and looking inside it could abort the process. So let Polars count the values.
         return sum(map(len, _levels(series))) - VALUES_PER_BYTE * max(size, int(series.estimated_size()))
     return free_values(array)

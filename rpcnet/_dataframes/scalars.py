@@ -64,7 +64,7 @@ def _builtin_time(value: Any) -> Any:
     convert = getattr(value, "to_pydatetime", None) or getattr(value, "to_pytimedelta", None)
     try:
         return value if convert is None else convert()
-    except (ValueError, OverflowError):  # Their messages are not passed on, because they quote the value.
+    except ValueError, OverflowError:  # Their messages are not passed on, because they quote the value.
         raise ValueError("it is outside the range of Python's datetime module; send a Series") from None
 
 

@@ -28,7 +28,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -44,7 +44,6 @@ from rpcnet.service import definition_of
 from .capture import Captured, in_trio
 from .handlers import Invoke
 
-T = TypeVar("T")
 _WITH_CODE = (Form.CLASS, Form.CUSTOM)
 """The kinds of types whose decoding may run a constructor, a validator or a converter of the application."""
 
@@ -99,7 +98,7 @@ def decoder_at_home(codec: MethodCodec, home: HomeThread | None) -> Callable[[by
     return decode
 
 
-def decoding(codec: MethodCodec | None, run: Invoke[T]) -> Invoke[T]:
+def decoding[T](codec: MethodCodec | None, run: Invoke[T]) -> Invoke[T]:
     """Return a function that decodes the arguments in Trio or asyncio, and then runs a handler with them.
 
     Args:

@@ -61,7 +61,7 @@ from contextlib import (
     contextmanager,
     nullcontext,
 )
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import attrs
 import trio
@@ -91,7 +91,6 @@ from .shedding import DRAINING, no_thread, overloaded
 from .timeouts import HandlerTimeouts
 
 log = logging.getLogger("rpcnet.rpc")
-T = TypeVar("T")
 _BEFORE_TIMEOUT = 0.9
 """The share of ``queue_timeout`` after which a batch starts, however long ``max_wait`` is."""
 _MAX_ASIDE = 100
@@ -288,11 +287,11 @@ class Batcher:
             member.outcome = member.capture.error(overloaded(member.call, DRAINING))
             member.woken.set()
 
-    def invoking(self, capture: Capture[T]) -> Invoke[T]:
+    def invoking[T](self, capture: Capture[T]) -> Invoke[T]:
         """Return a function that runs a call as part of a batch."""
         return functools.partial(self._invoke, capture)
 
-    async def _invoke(self, capture: Capture[T], call: IncomingCall, arguments: list[object]) -> Captured[T]:
+    async def _invoke[T](self, capture: Capture[T], call: IncomingCall, arguments: list[object]) -> Captured[T]:
         """Queue a call, lead a batch if the call is to lead, and return the call's outcome."""
         omitted = [parameter.make_default() for parameter in self._parameters[len(arguments) :]]
         deadline = min(call.deadline, trio.current_effective_deadline())  # middleware may have set an earlier one
@@ -548,7 +547,7 @@ class Batcher:
 
 def _exact(key: object) -> Hashable:
     """Return a hashable form of a routing key. It includes the type, because 1 and "1" have the same text."""
-    return type(key), key_text(key)
+    return type(key), key_text(key)  # type: ignore[return-value]  # mypy takes a class for unhashable
 
 
 _capture_in_thread = functools.partial(Capture.result_inside, may_block=True)

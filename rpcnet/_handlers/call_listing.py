@@ -21,7 +21,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from threading import get_ident
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import attrs
 import trio
@@ -44,7 +44,6 @@ PROCESS_TIMEOUT = 2.0
 """Seconds for which the node waits for its worker processes."""
 _Detail = tuple[str, list[list[str]]]
 """The state and the stacks of a call."""
-T = TypeVar("T")
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -169,7 +168,7 @@ async def list_calls(
     return CallListing(list(_finished(reports)), len(matching) - n_ended)
 
 
-def first_of_each(items: Sequence[T], limit: int, group_of: Callable[[T], object]) -> list[T]:
+def first_of_each[T](items: Sequence[T], limit: int, group_of: Callable[[T], object]) -> list[T]:
     """Return at most ``limit`` items, in their order. Each group gets one item before any group gets a second."""
     seen = Counter[object]()
     ranks = []

@@ -155,7 +155,7 @@ class ServiceLifetimes:
         exit_timeout: Callable[[], float],
         meanwhile: Callable[[], Awaitable[None]],
         beside_unlimited_exit: Callable[[], Awaitable[None]] = trio.sleep_forever,
-    ) -> AsyncGenerator[None, None]:
+    ) -> AsyncGenerator[None]:
         """Enter all services for the duration of a block. Not a checkpoint if there is nothing to enter.
 
         Args:
@@ -316,7 +316,7 @@ class ServiceLifetimes:
         self._holder_scope.deadline = trio.current_time() + exit_timeout()
 
     @asynccontextmanager
-    async def _reporting(self) -> AsyncGenerator[None, None]:
+    async def _reporting(self) -> AsyncGenerator[None]:
         """Report the failure of a service early, before ``loaded.running()`` is left.
 
         :meth:`_hold_open` only reports a failure after all managers have been left, which would be too late here.

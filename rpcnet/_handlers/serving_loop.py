@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -17,10 +16,8 @@ from rpcnet._net.callback_loop import run_with_callbacks
 from rpcnet._services.definitions import asyncio_services
 from rpcnet._services.late_asyncio import without_asyncio
 
-T = TypeVar("T")
 
-
-def run_serving(
+def run_serving[T](
     main: Callable[[], Awaitable[T]],
     application: object,
     middleware: Sequence[object] = (),

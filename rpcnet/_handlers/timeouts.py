@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -29,7 +29,6 @@ from rpcnet.errors import DeadlineExceeded
 from .handlers import Invoke
 from .running import RunningCall
 
-T = TypeVar("T")
 _RESOLUTION = 0.01
 """The least seconds between two scans of the running calls.
 
@@ -74,7 +73,7 @@ class HandlerTimeouts:
         # A worker process may report a start after the nursery has ended. `rearm_in` then starts no task.
         self._timer.rearm_in(self._nursery)
 
-    def limited(self, invoke: Invoke[T], timeout: float | None) -> Invoke[T]:
+    def limited[T](self, invoke: Invoke[T], timeout: float | None) -> Invoke[T]:
         """Return a function that also starts the timeout of an ``async def``, if it has one."""
 
         def run(call: IncomingCall, arguments: list[object]) -> Any:

@@ -182,7 +182,7 @@ class HostsAssembly(ClientAssembly):
     """The settings and the parts of a client of hosts."""
 
     @asynccontextmanager
-    async def start_hosts(self, plan: Plan) -> AsyncGenerator[ClusterClient, None]:
+    async def start_hosts(self, plan: Plan) -> AsyncGenerator[ClusterClient]:
         """Start the hosts, and yield a client of those that have started.
 
         Raises:

@@ -64,7 +64,7 @@ class Host:
     """The path or the name of the host's Python; by default the script's own path if it exists, or else ``python3``.
 
     ``~/`` is the home directory on the host. With an executor or ``install=True``, a name with the script's version,
-    such as ``python3.12``, is tried before ``python3``.
+    such as ``python3.14``, is tried before ``python3``.
 
     The directory of this Python is added to the host's ``PATH``. It comes first with ``install=``, or if the script's
     own virtual environment is activated, and otherwise last. That matters if a job starts ``python3`` as a subprocess.

@@ -62,7 +62,7 @@ _REMEDIES = {
     "HOST IDENTIFICATION HAS CHANGED": "find out why its host key has changed, and then correct ~/.ssh/known_hosts",
     "Host key verification failed": "run `ssh {name}` once, and check and accept its host key",
     "Permission denied (": "make `ssh {name}` work without a prompt, with ssh-copy-id and ssh-add",
-    _NO_PYTHON: "install Python 3.11 or newer, or give its path as Host(python=...)",
+    _NO_PYTHON: "install Python 3.14 or newer, or give its path as Host(python=...)",
 }
 
 
@@ -119,7 +119,7 @@ def environment_of(host: Host) -> dict[str, str]:
 def shell_input(host: Host, *, prefers_same_version: bool) -> bytes:
     """Return the line that makes a shell start Python, which greets and then reads :func:`keeper_source`.
 
-    With ``prefers_same_version``, a name with this process's version, such as ``python3.12``, comes before ``python3``.
+    With ``prefers_same_version``, a name with this process's version, such as ``python3.14``, comes before ``python3``.
     """
     same = ["python{}.{}".format(*sys.version_info)] if prefers_same_version else []
     names = [sys.executable, *same, "python3", "python"] if host.python is None else [host.python]

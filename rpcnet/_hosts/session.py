@@ -58,7 +58,7 @@ _MAX_FRAME_BYTES = 1 << 20
 _KEPT_BYTES = 8192
 """How much of the command's own output is kept for error messages."""
 _SHOWN_LINES = 20
-_OLDEST_PYTHON = (3, 11)
+_OLDEST_PYTHON = (3, 14)
 _EXIT_TIMEOUT = 1.0
 _SETUP_TIMEOUT = 300.0
 _INSTALLING_SETUP_TIMEOUT = 1800.0
@@ -289,7 +289,7 @@ class Session:
         if self._plan.needs_same_python and version != sys.version_info[:2]:
             raise HostLost(f"{has}, which cannot run the functions of a script on Python {ours}; {remedy}")
         if version < _OLDEST_PYTHON:
-            raise HostLost(f"{has}, but rpcnet needs 3.11 or newer; {remedy}")
+            raise HostLost(f"{has}, but rpcnet needs 3.14 or newer; {remedy}")
 
     @hides_variables
     def _send_settings(self) -> None:

@@ -134,7 +134,7 @@ def _without(text: str, problem: str) -> str:
     """Return an error message without the values in the argument's text. A validator may have quoted them too."""
     try:
         values = list(_values_in(json.loads(text, parse_int=str, parse_float=str)))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         values = [text]
     # Longer values go first, because a value may contain another one. A value may appear as it is, or as in its repr.
     for value in sorted(values, key=len, reverse=True):

@@ -138,6 +138,6 @@ def _at_path(value: Any, path: list[str | int]) -> Any:
             return _MISSING
         try:
             value = value[part]  # type: ignore[index]
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             return _MISSING
     return value

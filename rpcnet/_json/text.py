@@ -34,7 +34,7 @@ def json_text(data: Any, style: Style) -> bytes:
     """Return plain data as JSON on one line. It is ASCII, so that no character can end a line of server-sent events."""
     try:
         return _ENCODER.encode(data).encode()
-    except (TypeError, ValueError):  # it has bytes, arrays, or floats that are not finite
+    except TypeError, ValueError:  # it has bytes, arrays, or floats that are not finite
         return _ENCODER.encode(json_data(data, style)).encode()
 
 

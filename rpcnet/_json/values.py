@@ -745,7 +745,7 @@ def _decimal(value: Any, kind: TypeSchema) -> str:
 def _duration(value: Any, kind: TypeSchema) -> str:
     try:
         return duration_text(read_duration(_of_type(str, value, kind)))
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         raise InvalidInput(f"expected timedelta, such as PT1H30M, got {_got(value)}") from None
 
 
@@ -775,7 +775,7 @@ def _array(value: Any, kind: TypeSchema, *, rounds: bool) -> Any:
             return as_objects if text_dtype == "object" else _padded(numpy, as_objects, text_dtype)
         numbers = [_element(item) for item in as_objects.flat]
         inferred = numpy.array(numbers).dtype.name
-    except (ValueError, TypeError, OverflowError, RuntimeError):
+    except ValueError, TypeError, OverflowError, RuntimeError:
         raise _wrong_type(value, kind) from None
 
     # Try the dtype that numpy has inferred, if it is allowed, and then the allowed dtypes from the widest down.
@@ -859,7 +859,7 @@ def _read_with(read: Callable[[Any, TypeSchema], Any]) -> Callable[[Any, TypeSch
     def convert(value: Any, kind: TypeSchema) -> Any:
         try:
             return read(value, kind)
-        except (ValueError, ArithmeticError):
+        except ValueError, ArithmeticError:
             raise _wrong_type(value, kind) from None
 
     return convert

@@ -81,7 +81,7 @@ _LEAVES: dict[type, Write] = {
     float: float,
 }
 """The writers of the types that have no parts. Types without an entry are written as they are."""
-_LEAVES_BY_STYLE = {
+_LEAVES_BY_STYLE: dict[Style, dict[Any, Any]] = {
     Style.RPCNET: _LEAVES,
     Style.FASTAPI: _LEAVES | {dt.datetime: _with_z, dt.time: _with_z, dt.timedelta: _with_years},
 }
@@ -233,7 +233,7 @@ class Writers:
         def write_if_valid(value: Any) -> Any:
             try:
                 return write(value)
-            except (TypeError, AttributeError, ValueError, StopIteration):
+            except TypeError, AttributeError, ValueError, StopIteration:
                 return _ABSENT
 
         return write_if_valid
@@ -329,7 +329,7 @@ def _written_default(write: Write, field: JsonField) -> Any:
     default = field.default
     try:
         return write(default)
-    except (TypeError, AttributeError, ValueError, StopIteration):
+    except TypeError, AttributeError, ValueError, StopIteration:
         if type(default) in (str, int, float, bool):
             return MASK if any(map(is_secret, parts(field.field.annotation))) else default
         raise

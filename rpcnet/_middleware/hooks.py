@@ -34,7 +34,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from itertools import takewhile
 from types import CoroutineType, FunctionType, GeneratorType, MethodType
-from typing import Any, TypeAlias, TypeVar, overload
+from typing import Any, TypeAlias, overload
 
 import trio
 
@@ -44,7 +44,6 @@ from rpcnet.errors import CallCancelled, ConfigError, DeadlineExceeded, StatusEr
 from .middleware import NEEDS_ASYNCIO, Call, Middleware, Proceed
 
 log = logging.getLogger("rpcnet.rpc")
-C = TypeVar("C", bound=Call)
 OpenHooks: TypeAlias = list["GeneratorType[object, None, object]"]
 """The hooks of a call that have yielded, the outermost first."""
 _CLOCKS_DIFFER = 0.002
@@ -72,9 +71,9 @@ class Hook:
 
 
 @overload
-def hook(function: Callable[[C], Iterator[None] | None], /) -> Middleware[C]: ...
+def hook[C: Call](function: Callable[[C], Iterator[None] | None], /) -> Middleware[C]: ...
 @overload
-def hook(function: Callable[[Any, C], Iterator[None] | None], /) -> Middleware[C]: ...
+def hook[C: Call](function: Callable[[Any, C], Iterator[None] | None], /) -> Middleware[C]: ...
 def hook(function: Callable[..., Iterator[None] | None], /) -> Middleware[Any]:
     """Make middleware from a plain function that runs before a call, or from a generator that yields once around it.
 
@@ -169,7 +168,9 @@ def leading_hooks(middleware: Sequence[Any]) -> tuple[Hook, ...]:
     return tuple(takewhile(is_hook, middleware))
 
 
-def split_for_asyncio(middleware: Sequence[Middleware[C]]) -> tuple[Sequence[Middleware[C]], Sequence[Middleware[C]]]:
+def split_for_asyncio[C: Call](
+    middleware: Sequence[Middleware[C]],
+) -> tuple[Sequence[Middleware[C]], Sequence[Middleware[C]]]:
     """Split a list of middleware into an outer part that needs a Trio task, and an inner part for an asyncio task.
 
     The inner part is the longest tail of the list that consists of hooks and of middleware written for asyncio. It

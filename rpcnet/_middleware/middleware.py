@@ -33,7 +33,7 @@ from __future__ import annotations
 import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from rpcnet.errors import ConfigError
 
@@ -90,11 +90,7 @@ class Call(ABC):
         return f"<rpcnet.{type(self).__name__} of {self.method}>"
 
 
-C = TypeVar("C", bound=Call)
-_C_contra = TypeVar("_C_contra", bound=Call, contravariant=True)
-
-
-class Middleware(Protocol[_C_contra]):
+class Middleware[C: Call](Protocol):
     """An async function that runs around calls.
 
     ``result = await proceed()`` runs the rest: the next middleware and finally the handler or, in a client, the call
@@ -103,11 +99,11 @@ class Middleware(Protocol[_C_contra]):
     own task, or not at all.
     """
 
-    async def __call__(self, call: _C_contra, proceed: Proceed, /) -> Any:
+    async def __call__(self, call: C, proceed: Proceed, /) -> Any:
         """Run around one call and return its result."""
 
 
-def chained(middleware: Sequence[Middleware[C]], call: C, innermost: Proceed) -> Proceed:
+def chained[C: Call](middleware: Sequence[Middleware[C]], call: C, innermost: Proceed) -> Proceed:
     """Return a function that runs a call through middleware, the outermost first."""
     return _Rest(middleware, call, innermost).proceed
 
@@ -133,7 +129,9 @@ class _Rest:
         return await self._middleware[0](self._call, _Rest(self._middleware[1:], self._call, self._innermost).proceed)
 
 
-def check_middleware(middleware: Iterable[Middleware[C]], name: str = "middleware") -> tuple[Middleware[C], ...]:
+def check_middleware[C: Call](
+    middleware: Iterable[Middleware[C]], name: str = "middleware"
+) -> tuple[Middleware[C], ...]:
     """Return middleware as a tuple, after checking it.
 
     Args:
@@ -175,7 +173,7 @@ def _takes(function: Callable[..., object], count: int) -> bool:
     """Return whether a function accepts ``count`` positional arguments; True if its signature cannot be read."""
     try:
         signature = inspect.signature(function, follow_wrapped=False)  # A decorator may add arguments.
-    except (TypeError, ValueError, NameError):  # The function is written in C, or has lazy annotations.
+    except TypeError, ValueError, NameError:  # The function is written in C, or has lazy annotations.
         return True
     try:
         signature.bind(*range(count))

@@ -62,7 +62,10 @@ def to_socket(address: Address) -> tuple[Any, ...]:
     ip, mark, scope = host.partition("%")
     if not mark:
         return address
-    interface_number = int(scope) if scope.isdecimal() else socket.if_nametoindex(scope)
+    try:
+        interface_number = int(scope) if scope.isdecimal() else socket.if_nametoindex(scope)
+    except OSError as error:  # Its own text is only "No such device".
+        raise OSError(error.errno, f"this machine has no interface {scope!r}") from error
     return ip, port, 0, interface_number
 
 

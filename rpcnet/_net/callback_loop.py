@@ -36,7 +36,7 @@ from contextlib import closing, suppress
 from contextvars import Context, copy_context
 from queue import SimpleQueue
 from time import perf_counter
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import trio
 from outcome import Error, Outcome
@@ -48,7 +48,6 @@ from rpcnet._util.trio_internals import SteppedGuest
 from .host_loop import host_loop
 from .thread_calls import EventWakeup, ThreadCalls
 
-T = TypeVar("T")
 _Callback = tuple[Context, Callable[..., object], tuple[Any, ...]]
 """A function with its context and its arguments."""
 _STAND_IN_NAME = "rpcnet callbacks"
@@ -58,7 +57,7 @@ _MAX_CANCELLED = 100
 """How many cancelled timers the heap may hold, beyond one for each active timer."""
 
 
-def run_with_callbacks(main: Callable[[], Awaitable[T]]) -> T:
+def run_with_callbacks[T](main: Callable[[], Awaitable[T]]) -> T:
     """Run a function like ``trio.run``, inside a :class:`CallbackLoop` if the system allows that."""
     if hasattr(select, "epoll") and hasattr(os, "eventfd"):
         with closing(CallbackLoop()) as loop:

@@ -156,7 +156,7 @@ class _Connection(msgspec.Struct, frozen=True, eq=False):
                 if not are_both_done:  # For example, the request had a body, or asked to close the connection.
                     return
                 self.http.start_next_cycle()
-        except* (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
+        except* trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError:
             pass  # the other end has gone, or is too slow
         except* Exception:
             log.exception("a request has failed")

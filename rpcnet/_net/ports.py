@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import attrs
 import trio
@@ -37,7 +37,6 @@ __all__ = [
     "SocketUser",
 ]
 
-T = TypeVar("T")
 SAFE_DATAGRAM_BYTES = 1200
 """The largest UDP payload that every path carries (RFC 9000, section 14)."""
 
@@ -172,7 +171,7 @@ class SocketPort(ProbingPort, Protocol):
         """Lend the socket until the port is closed; read the port only with :meth:`read_lent` from now on."""
         ...
 
-    def read_lent(self, read: Callable[..., T], *args: float) -> T | None:
+    def read_lent[T](self, read: Callable[..., T], *args: float) -> T | None:
         """Call a function that reads the lent socket; None if nothing waits.
 
         Args:
@@ -265,7 +264,7 @@ class Environment(Protocol):
         """
         ...
 
-    async def run_in_thread(
+    async def run_in_thread[T](
         self, function: Callable[..., T], *args: Any, limiter: trio.CapacityLimiter | None = None
     ) -> T:
         """Run a function that may block in a thread and return its result. A checkpoint.

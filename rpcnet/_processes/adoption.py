@@ -128,7 +128,7 @@ async def _wait_for_exit(pid: int) -> None:
         raise NotImplementedError
     try:
         descriptor = os.pidfd_open(pid)
-    except (AttributeError, OSError):  # Linux before 5.3 and some builds of Python have no pidfd
+    except AttributeError, OSError:  # Linux before 5.3 and some builds of Python have no pidfd
         own_thread = trio.CapacityLimiter(1)  # a large pool would use up Trio's default limit
         with contextlib.suppress(ChildProcessError):
             await trio.to_thread.run_sync(

@@ -361,7 +361,7 @@ class ExitLimit:
         try:
             self._call_in_loop(answers.put, None)
             answers.get(timeout=_IDLE_SECONDS)
-        except (Empty, RuntimeError):  # RuntimeError says that the loop is closed, so step 1 is about to end.
+        except Empty, RuntimeError:  # RuntimeError says that the loop is closed, so step 1 is about to end.
             return False
         return True
 

@@ -114,5 +114,5 @@ def _has_room(file: IO[Any], until: float) -> bool:
         poller = select.poll()
         poller.register(file, select.POLLOUT)
         return bool(poller.poll(max(until - monotonic(), 0) * 1000))
-    except (OSError, ValueError):  # Another thread has closed it.
+    except OSError, ValueError:  # Another thread has closed it.
         return False

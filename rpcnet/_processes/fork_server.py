@@ -227,6 +227,6 @@ def _receive_variables(status: socket.socket) -> dict[str, str]:
     """Wait for the node's last message in a new worker process. Exit if the node has given up."""
     try:
         variables: dict[str, str] = json.loads(status.recv(MAX_VARIABLES_BYTES))
-    except (OSError, ValueError):  # the node has not adopted this process
+    except OSError, ValueError:  # the node has not adopted this process
         os._exit(1)
     return variables

@@ -23,7 +23,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -41,7 +41,6 @@ from .process import NotStarted, Route, SentCall
 from .process_socket import CallHeader
 from .supervisor import PoolSupervisor
 
-T = TypeVar("T")
 _plain = str.__str__
 """Returns the text of a subclass of ``str``, such as an enum among the node's own tags, as a plain ``str``.
 
@@ -126,7 +125,7 @@ class Forwarder:
         owner = self.pool.keys.fixed_owner(self._route.service, key_bucket)
         return owner is not None and owner is not call.process
 
-    def invoking(self, capture: Capture[T]) -> Invoke[T]:
+    def invoking[T](self, capture: Capture[T]) -> Invoke[T]:
         """Return a function that passes a call on in a task.
 
         The dispatcher gives that function a call and its decoded arguments, as for any handler. The arguments are

@@ -22,7 +22,6 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from contextvars import copy_context
-from typing import TypeVar
 
 from outcome import Outcome, capture
 
@@ -30,8 +29,6 @@ from rpcnet._services.definitions import declared_services
 from rpcnet._services.loaded import loaders_of
 from rpcnet._util.concurrency.home_thread import HomeThread
 from rpcnet.service import Kind, definition_of
-
-T = TypeVar("T")
 
 
 class Homes:
@@ -43,7 +40,7 @@ class Homes:
         self._homes: dict[int, HomeThread] = {}
         """By the ``id()`` of the service object."""
 
-    def run_loop_aside(self, run_loop: Callable[[], T], on_stuck: Callable[[Outcome[T]], object]) -> T:
+    def run_loop_aside[T](self, run_loop: Callable[[], T], on_stuck: Callable[[Outcome[T]], object]) -> T:
         """Run the event loop in a new thread. Until the loop has ended, the calling main thread serves as a home.
 
         Args:
@@ -67,7 +64,7 @@ class Homes:
             main.serve()
         return outcomes.pop().unwrap()
 
-    def in_main_thread(self, function: Callable[[], T]) -> T:
+    def in_main_thread[T](self, function: Callable[[], T]) -> T:
         """Call a function of the application's start in the main thread, and return its result."""
         if self._main is None:
             return function()

@@ -63,7 +63,7 @@ class Inspector:
                 self._unsent = _line(arguments)
                 self._is_pending = True
                 return json.loads(await self._exchange())
-            except (OSError, trio.ClosedResourceError):
+            except OSError, trio.ClosedResourceError:
                 return None
 
     async def _exchange(self) -> bytes:

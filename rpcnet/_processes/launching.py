@@ -259,7 +259,7 @@ class EagerLauncher(Launcher):
             self._forker.stop()
 
     @contextlib.asynccontextmanager
-    async def started(self) -> AsyncGenerator[None, None]:
+    async def started(self) -> AsyncGenerator[None]:
         """Spawn the processes, unless they will be forked. After the block, kill any that the node has not taken."""
         try:
             if self._forker is None:

@@ -311,7 +311,7 @@ class PoolSupervisor:
     # --- the life of the pool
 
     @contextlib.asynccontextmanager
-    async def running(self) -> AsyncGenerator[None, None]:
+    async def running(self) -> AsyncGenerator[None]:
         """Start the processes, wait until one has entered its services, and stop all of them after the block.
 
         Raises:
@@ -960,7 +960,7 @@ def pause_before_restart(last_pause: float, ready_since: float | None) -> float:
 
 
 @contextlib.asynccontextmanager
-async def running_reaper() -> AsyncGenerator[Callable[[int], None], None]:
+async def running_reaper() -> AsyncGenerator[Callable[[int], None]]:
     """Run ``reaper.py``, which kills process groups if the node dies. Yield a function that adds a group by its id.
 
     A negated id removes the group again.

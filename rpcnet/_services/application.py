@@ -348,7 +348,7 @@ def _service(origin: str, found: object, arguments: Arguments, create: Create) -
 def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
     try:
         return list(signature_of(function).parameters.values())
-    except (TypeError, ValueError):  # written in C, without a signature
+    except TypeError, ValueError:  # written in C, without a signature
         return []
 
 

@@ -25,7 +25,7 @@ from contextlib import (
     contextmanager,
 )
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -34,8 +34,6 @@ from rpcnet.errors import CallCancelled, ConfigError
 from .definitions import Kind, ServiceDefinition
 
 _Block = Iterator[None] | AsyncIterator[None] | AbstractContextManager[Any] | AbstractAsyncContextManager[Any]
-F = TypeVar("F", bound=Callable[[Any], _Block])
-T = TypeVar("T")
 Around = Callable[[], AbstractContextManager[object]]
 """Returns the context manager that surrounds one call of a plain ``def``."""
 AsyncAround = Sequence[Callable[[], AbstractAsyncContextManager[object]]]
@@ -52,7 +50,7 @@ class AroundCalls(msgspec.Struct, frozen=True):
     """Surrounds the async handlers."""
 
 
-def around_calls(method: F) -> F:
+def around_calls[F: Callable[[Any], _Block]](method: F) -> F:
     """Mark a method of a service that runs around each call, in the thread or task of the handler.
 
     The method is a generator that yields once, as for ``contextlib.contextmanager``. An ``async def`` surrounds the
@@ -176,7 +174,7 @@ def _nested(blocks: list[Around]) -> Iterator[None]:
         raised.clear()  # The traceback of the error refers to this frame.
 
 
-async def run_inside(blocks: AsyncAround, function: Callable[[], Awaitable[T]]) -> T:
+async def run_inside[T](blocks: AsyncAround, function: Callable[[], Awaitable[T]]) -> T:
     """Await a function inside several context managers, the first one outermost. None of them can suppress an error."""
     if not blocks:
         return await function()

@@ -46,9 +46,6 @@ from rpcnet._util.checks import check_whole
 from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ConfigError, Internal
 
-S = TypeVar("S")
-A = TypeVar("A")
-B = TypeVar("B")
 R = TypeVar("R")
 _Results: TypeAlias = Sequence[R | Exception]
 _Async: TypeAlias = Coroutine[Any, Any, R]
@@ -77,15 +74,19 @@ class _Decorator(Protocol):
     """How ``@batched(...)`` changes the type of a method. Python's types lose the names of the parameters here."""
 
     @overload
-    def __call__(self, method: Callable[[S, list[A]], _Async[_Results[R]]], /) -> Callable[[S, A], _Async[R]]: ...
+    def __call__[S, A, R](
+        self, method: Callable[[S, list[A]], _Async[_Results[R]]], /
+    ) -> Callable[[S, A], _Async[R]]: ...
     @overload
-    def __call__(self, method: Callable[[S, list[A]], _Results[R]], /) -> Callable[[S, A], R]: ...
+    def __call__[S, A, R](self, method: Callable[[S, list[A]], _Results[R]], /) -> Callable[[S, A], R]: ...
     @overload
-    def __call__(
+    def __call__[S, A, B, R](
         self, method: Callable[[S, list[A], list[B]], _Async[_Results[R]]], /
     ) -> Callable[[S, A, B], _Async[R]]: ...
     @overload
-    def __call__(self, method: Callable[[S, list[A], list[B]], _Results[R]], /) -> Callable[[S, A, B], R]: ...
+    def __call__[S, A, B, R](
+        self, method: Callable[[S, list[A], list[B]], _Results[R]], /
+    ) -> Callable[[S, A, B], R]: ...
     @overload
     def __call__(self, method: Callable[..., _Async[Any]], /) -> Callable[..., _Async[Any]]: ...
     @overload
@@ -203,7 +204,7 @@ def _result_annotation(method: Callable[..., Any]) -> Any:
         # The second argument is the method's name for error messages, which are not shown here.
         annotation = item_annotations({"return": evaluate_hints(method)["return"]}, "")["return"]
         describe(annotation)  # This raises for a type that cannot be sent.
-    except (KeyError, NameError, ConfigError, Unsupported):
+    except KeyError, NameError, ConfigError, Unsupported:
         return Any
     return annotation
 

@@ -36,7 +36,7 @@ import inspect
 import sys
 import threading
 from collections.abc import AsyncIterable, AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from types import SimpleNamespace
 from typing import Any
 
@@ -210,7 +210,7 @@ def _result_of(function: Callable[..., Any]) -> Any:
     holder = SimpleNamespace(__annotations__={"return": own_annotations(function).get("return", Any)})
     try:
         return evaluate_hints(holder, globalns=getattr(inspect.unwrap(function), "__globals__", {}))["return"]
-    except (TypeError, SyntaxError):
+    except TypeError, SyntaxError:
         return None  # @service reports what is wrong with the annotation.
 
 
@@ -351,7 +351,5 @@ async def close_iterator(iterator: object) -> None:
     """
     close = getattr(iterator, "aclose", None)
     if close is not None:
-        try:
+        with suppress(GeneratorExit):  # also inside a group
             await close()
-        except* GeneratorExit:
-            pass

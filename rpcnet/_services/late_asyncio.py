@@ -8,17 +8,15 @@ file detects that case, so that the error message in ``_asyncio/nested.py`` can 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from trio.lowlevel import RunVar
 
 from .definitions import asyncio_services
 
-T = TypeVar("T")
 _declared_at_start: RunVar[int] = RunVar("asyncio services at the start")
 
 
-async def without_asyncio(main: Callable[[], Awaitable[T]]) -> T:
+async def without_asyncio[T](main: Callable[[], Awaitable[T]]) -> T:
     """Run the main function of a command that has no asyncio loop, and record how many asyncio services exist."""
     _declared_at_start.set(len(asyncio_services))
     return await main()

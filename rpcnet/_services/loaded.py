@@ -40,7 +40,7 @@ from contextlib import (
     nullcontext,
 )
 from numbers import Number
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Concatenate, Protocol, overload
 
 import attrs
 import msgspec
@@ -53,10 +53,6 @@ from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ConfigError
 
 log = logging.getLogger("rpcnet.rpc")
-S = TypeVar("S")
-P = ParamSpec("P")
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
 LOADER = "__rpcnet_loaded__"
 """The attribute of a decorated method that holds its :class:`Loader`."""
@@ -175,7 +171,7 @@ served_caches: dict[int, dict[object, Mapping[Loader, Cache]]] = {}
 This file only reads the table. A node adds its caches for as long as it serves an object."""
 
 
-class LoadedValue(Generic[T_co]):
+class LoadedValue[T]:
     """The result of a method with :func:`loaded`: a context manager, inside which the value is open.
 
     Enter it with ``with`` in a plain method, and with ``async with`` in an async one. Entering waits for the load, and
@@ -250,7 +246,7 @@ class LoadedValue(Generic[T_co]):
             log.warning("%s is loaded for each use, because no node serves this object", self._name)
         return None if caches is None else caches[self._loader]
 
-    def __enter__(self) -> T_co:
+    def __enter__(self) -> T:
         """Wait for the value, in a thread."""
         if in_event_loop():
             raise RuntimeError(f"{self._name}: `with` would block the event loop; write `async with`")
@@ -258,7 +254,7 @@ class LoadedValue(Generic[T_co]):
         if cache is None and self._loader.is_async:
             raise RuntimeError(f"{self._name} is async, and no node serves this object: write `async with`")
         self._block = self._uncached_in_thread() if cache is None else cache.use(self._key, self._start)
-        value: T_co = self._block.__enter__()
+        value: T = self._block.__enter__()
         return value
 
     def __exit__(self, *error: object) -> None:
@@ -267,11 +263,11 @@ class LoadedValue(Generic[T_co]):
         self._block = ()
         block.__exit__(None, None, None)
 
-    async def __aenter__(self) -> T_co:
+    async def __aenter__(self) -> T:
         """Wait for the value, in Trio or asyncio. A checkpoint only if it waits."""
         cache = self._cache()
         self._block = self._uncached() if cache is None else cache.use_async(self._key, self._start)
-        value: T_co = await self._block.__aenter__()
+        value: T = await self._block.__aenter__()
         return value
 
     async def __aexit__(self, *error: object) -> None:
@@ -310,11 +306,13 @@ class _Decorator(Protocol):
     """How ``@loaded(...)`` changes the type of a method."""
 
     @overload
-    def __call__(
+    def __call__[S, **P, T](
         self, method: Callable[Concatenate[S, P], Iterator[T] | AsyncIterator[T] | Coroutine[Any, Any, T]], /
     ) -> Callable[Concatenate[S, P], LoadedValue[T]]: ...
     @overload
-    def __call__(self, method: Callable[Concatenate[S, P], T], /) -> Callable[Concatenate[S, P], LoadedValue[T]]: ...
+    def __call__[S, **P, T](
+        self, method: Callable[Concatenate[S, P], T], /
+    ) -> Callable[Concatenate[S, P], LoadedValue[T]]: ...
 
 
 def loaded(

@@ -37,7 +37,7 @@ import functools
 import inspect
 import types
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from rpcnet._util.checks import check_number
 from rpcnet._util.introspection import signature_of
@@ -47,8 +47,6 @@ from .decorators import awaitable, hidden_functions
 from .definitions import Kind, MethodDefinition, Schedule, Shape
 from .loaded import LOADER
 
-F = TypeVar("F", bound=Callable[[Any], object])
-
 SCHEDULE = "__rpcnet_periodic__"
 """The attribute of a periodic method that holds its ``Schedule``."""
 # The limits of `every` and `timeout`, in seconds.
@@ -56,7 +54,7 @@ _SHORTEST = 0.01
 _LONGEST = 366 * 86400
 
 
-def periodic(
+def periodic[F: Callable[[Any], object]](
     method: None = None,
     /,
     *,

@@ -136,7 +136,7 @@ def _loaded_variable(instruction: dis.Instruction) -> object:
 
 
 @asynccontextmanager
-async def _in_thread(service: AbstractContextManager[Any], home: HomeThread | None) -> AsyncGenerator[None, None]:
+async def _in_thread(service: AbstractContextManager[Any], home: HomeThread | None) -> AsyncGenerator[None]:
     """Enter a service object in a thread, and leave it in the same thread at the end of the block.
 
     Without a home thread, a new thread runs ``with service:`` and waits inside that block::

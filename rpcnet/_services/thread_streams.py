@@ -44,7 +44,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import asynccontextmanager, nullcontext, suppress
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import trio
 
@@ -54,9 +54,6 @@ from rpcnet._util.tracebacks import clear_own_frames
 from rpcnet.files import blocks_of, opened_file
 
 from .around import Around
-
-T = TypeVar("T")
-_T_co = TypeVar("_T_co", covariant=True)
 
 AHEAD_BYTES = 64 << 10
 """How far the thread may be ahead of the reader, in serialized bytes. It continues when half of them are read."""
@@ -70,10 +67,9 @@ _MAX_SEARCHED = 200
 """The most objects that :func:`may_move_to_thread` looks at."""
 # One example of each built-in collection, from which `_IN_MEMORY` takes the types.
 _COLLECTIONS: tuple[Any, ...] = ([], (), range(0), set(), frozenset(), deque(), array.array("b"), {}, "", b"")
+_VIEWS: tuple[Any, ...] = ({}.keys(), {}.values(), {}.items())
 _IN_MEMORY = frozenset(
-    type(values).__iter__
-    for collection in (*_COLLECTIONS, {}.keys(), {}.values(), {}.items())
-    for values in (collection, iter(collection))
+    type(values).__iter__ for collection in _COLLECTIONS + _VIEWS for values in (collection, iter(collection))
 )
 """The ``__iter__`` methods of the built-in collections and of their iterators.
 
@@ -152,7 +148,7 @@ def _used_by(value: Any) -> list[object]:
 # --- from Trio to a thread
 
 
-class ValuesForThread(Iterator[T]):
+class ValuesForThread[T](Iterator[T]):
     """An iterator for a thread, whose values come from a Trio task.
 
     Args:
@@ -182,7 +178,7 @@ class ValuesForThread(Iterator[T]):
         return self._values.popleft()
 
 
-def one_by_one(values: AsyncIterable[T]) -> Callable[[], Awaitable[Sequence[T]]]:
+def one_by_one[T](values: AsyncIterable[T]) -> Callable[[], Awaitable[Sequence[T]]]:
     """Return a function that waits for the next value of any async iterable, for :class:`ValuesForThread`."""
     iterator: AsyncIterator[T] | None = None
 
@@ -212,7 +208,7 @@ async def values_from_thread(
     is_large: Callable[[Any], bool] = lambda _: False,
     on_error: Callable[[Exception], object] = lambda _: None,
     around: Around | None = None,
-) -> AsyncGenerator[AsyncIterator[Any], None]:
+) -> AsyncGenerator[AsyncIterator[Any]]:
     """Run a plain function that returns an iterable in a thread, and yield its values as an async iterator.
 
     Leaving the block early ends the function after its current value. The block ends when the thread does.
@@ -263,7 +259,7 @@ async def values_from_thread(
         values.raise_error()  # If the function has failed, its error replaces `block_error`.
 
 
-class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
+class _ValuesFromThread[T](AsyncIterator[T]):
     """The values of one function. Its thread appends them to a deque, and the reader takes them from there.
 
     There is no lock. A deque is thread-safe, each counter is changed by only one side, and the thread uses the Trio
@@ -332,7 +328,7 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
         self.error: Exception | None = None
         """The error that ended the function, until the reader gets it."""
 
-    async def __anext__(self) -> _T_co:
+    async def __anext__(self) -> T:
         """Return the next value. A checkpoint if it waits; cancelling it loses no value."""
         if self._is_reader_waiting:
             raise trio.BusyResourceError("another task reads this stream")

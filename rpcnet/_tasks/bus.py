@@ -28,9 +28,9 @@ The rules of this file:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from time import thread_time
-from typing import Any, ParamSpec, Protocol, TypeVar
+from typing import Any, Protocol
 
 import attrs
 import trio
@@ -41,9 +41,6 @@ from rpcnet._util.by_fields import ByFields
 from rpcnet.events import ClusterEvent, EventsDropped, NodeEvent, NodeReaped, QueryReceived, SelfIsolated, UserEvent
 
 from .channels.commands import CommandChannel
-
-P = ParamSpec("P")
-S = TypeVar("S")
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -60,7 +57,7 @@ class MailboxStatistics(ByFields):
     """Events that arrived while the mailbox was full, and so were merged or lost."""
 
 
-def _subject(event: ClusterEvent) -> Hashable:
+def _subject(event: ClusterEvent) -> object:
     """Return the subject of an event: a late reader only needs the latest event of each subject."""
     match event:
         case NodeEvent():
@@ -105,9 +102,9 @@ class Mailbox:
     def __init__(self, size: int, kinds: tuple[type[ClusterEvent], ...]) -> None:
         self._kinds = kinds
         self._send_channel, self._receive_channel = trio.open_memory_channel[ClusterEvent](size)
-        self._merged_essential: dict[Hashable, ClusterEvent] = {}
+        self._merged_essential: dict[object, ClusterEvent] = {}
         """The merged events that must not be dropped, by subject."""
-        self._merged_droppable: BoundedDict[Hashable, ClusterEvent] = BoundedDict(size)
+        self._merged_droppable: BoundedDict[object, ClusterEvent] = BoundedDict(size)
         """The other merged events, by subject. The oldest is dropped when there are too many."""
         self._released: deque[ClusterEvent] = deque()
         """The merged events that the reader gets next, after it has received ``EventsDropped``."""
@@ -190,7 +187,7 @@ class Mailbox:
             try:
                 event = self._receive_channel.receive_nowait()
                 self._n_unread -= 1
-            except (trio.WouldBlock, trio.EndOfChannel):
+            except trio.WouldBlock, trio.EndOfChannel:
                 if not self._missed:
                     return None
                 event = self._end_overflow()  # The channel is empty, so the merged events are next.
@@ -217,7 +214,7 @@ class Mailbox:
 class Latest(Protocol):
     """The type of ``Bus.latest``: returns the latest snapshot of a class, or None if none has been posted."""
 
-    def __call__(self, kind: type[S], /) -> S | None: ...
+    def __call__[S](self, kind: type[S], /) -> S | None: ...
 
 
 class CpuTime:
@@ -226,7 +223,7 @@ class CpuTime:
     def __init__(self) -> None:
         self.seconds: float = 0.0
 
-    def measured(self, function: Callable[P, None]) -> Callable[P, None]:
+    def measured[**P](self, function: Callable[P, None]) -> Callable[P, None]:
         """Wrap a function, so that the CPU time of each call is added to :attr:`seconds`."""
 
         def run(*args: P.args, **named: P.kwargs) -> None:

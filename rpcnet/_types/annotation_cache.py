@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 _MAX_CACHED = 16_384
 CACHE_CLEARERS: list[Callable[[], None]] = []
 """The functions that empty the caches whose entries depend on which classes are registered."""
 
 
-def cached_by_identity(function: Callable[[Any], T]) -> Callable[[Any], T]:
+def cached_by_identity[T](function: Callable[[Any], T]) -> Callable[[Any], T]:
     """Cache the results of a function by the identity of its argument.
 
     ``functools.cache`` would not do: unions are slow to hash, and ``A | B`` equals ``B | A`` although the order counts.

@@ -631,7 +631,7 @@ def is_basic(annotation: Any) -> bool:
                 return False  # Some members of the union have the same Python type, or the same name.
             if part.form is Form.CLASS and any(field.declared is not None for field in fields_of(part).values()):
                 return False  # A field is sent with another annotation than its class declares.
-    except (ConfigError, Unsupported):
+    except ConfigError, Unsupported:
         return False
     return True
 

@@ -463,7 +463,7 @@ def _takes_info(function: Callable[..., Any]) -> bool:
     """Return whether a validator has a second required argument, for which pydantic passes its ``ValidationInfo``."""
     try:
         parameters = list(inspect.signature(function).parameters.values())
-    except (TypeError, ValueError):  # some builtins have no signature
+    except TypeError, ValueError:  # some builtins have no signature
         return False
     kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
     return any(parameter.kind in kinds and parameter.default is parameter.empty for parameter in parameters[1:])

@@ -137,7 +137,7 @@ def parsed_text(value: Any) -> Any:
         return None
     try:
         return importlib.import_module("pydantic_core").from_json(value)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
 
 

@@ -203,7 +203,7 @@ def delegated(cls: Any, field: Field) -> Field:
         # TypeAdapter refuses a `config` if its type is a class with settings of its own. The NewType hides the class.
         inside = typing.NewType("inside", info.rebuild_annotation())  # type: ignore[misc]
         adapter = pydantic.TypeAdapter(inside, config={**config_of(cls), "defer_build": False})
-    except (pydantic.PydanticUserError, ImportError):
+    except pydantic.PydanticUserError, ImportError:
         return field
     parts = list(schema_parts(adapter.core_schema))
     if not parts or any(map(_is_guarded, parts)):

@@ -160,7 +160,7 @@ def is_default(value: Any, default: Any) -> bool:
         # An array, which has a `shape`, only counts if it is the default itself, because its `==` returns an array.
         is_equal = type(value) is type(default) and not hasattr(value, "shape") and value == default
         return is_equal and (type(value) in (int, str, bytes) or _has_same_details(value, default))
-    except (ValueError, ArithmeticError, RecursionError):  # The value contains arrays, a signalling NaN, or itself.
+    except ValueError, ArithmeticError, RecursionError:  # The value contains arrays, a signalling NaN, or itself.
         return False
 
 
@@ -319,7 +319,7 @@ def _converter(field: Any) -> Callable[[Any, Any], Any] | None:
     def convert(value: Any, instance: Any) -> Any:
         try:
             return converter.__call__(value, instance, field) if takes_instance else converter(value)
-        except (TypeError, AttributeError):
+        except TypeError, AttributeError:
             return value  # The converter expects raw input, such as text, and this value is converted already.
 
     return convert

@@ -105,7 +105,7 @@ def _extra_annotation(cls: Any) -> Any:
             try:
                 resolved = typing.get_type_hints(holder, module_names, include_extras=True)["it"]
                 return typing.get_args(resolved)[1]
-            except (NameError, IndexError):
+            except NameError, IndexError:
                 break
     return Any
 

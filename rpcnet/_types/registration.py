@@ -13,7 +13,7 @@ The rules of this file:
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 
@@ -26,7 +26,6 @@ from .constraints import with_constraints
 from .custom_types import CUSTOM_TYPES, CustomType, is_library_type
 from .levels import is_stream, show
 
-T = TypeVar("T")
 _origins: dict[type, tuple[str, str | None, str | None]] = {}
 """For each registered class: its ``sent_as`` as text, and the modules of its ``encode`` and ``decode``.
 
@@ -34,7 +33,7 @@ This tells a repeated registration from two libraries that disagree about a clas
 """
 
 
-def register_type(cls: type[T], *, sent_as: Any, encode: Callable[[T], Any], decode: Callable[[Any], T]) -> None:
+def register_type[T](cls: type[T], *, sent_as: Any, encode: Callable[[T], Any], decode: Callable[[Any], T]) -> None:
     """Allow a class in the annotations of services, by converting its objects to a supported type and back.
 
     ``register_type(complex, sent_as=tuple[float, float], encode=lambda z: (z.real, z.imag), decode=lambda p:

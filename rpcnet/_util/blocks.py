@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from rpcnet.errors import Aborted
 
 from .concurrency.threads import check_run, enter_run
 
-T_co = TypeVar("T_co", covariant=True)
 STREAM_USAGE = "async with stub.method(...) as values:"
 """The correct usage of a call whose results are a stream."""
 
@@ -48,7 +47,7 @@ class AsyncOnlyStream(AsyncOnly):
         __anext__ = __iter__ = __aiter__
 
 
-class Block(AsyncOnlyStream, AbstractAsyncContextManager[T_co]):
+class Block[T](AsyncOnlyStream, AbstractAsyncContextManager[T]):
     """Wraps an async context manager, and checks that it is entered once, and entered and left in one run of Trio.
 
     Args:
@@ -57,7 +56,7 @@ class Block(AsyncOnlyStream, AbstractAsyncContextManager[T_co]):
         thread: the thread of the run that must enter it; None for any run.
     """
 
-    def __init__(self, manager: AbstractAsyncContextManager[T_co], usage: str, thread: int | None = None) -> None:
+    def __init__(self, manager: AbstractAsyncContextManager[T], usage: str, thread: int | None = None) -> None:
         self._manager = manager
         self._usage = usage
         self._thread = thread
@@ -67,7 +66,7 @@ class Block(AsyncOnlyStream, AbstractAsyncContextManager[T_co]):
         """Return the correct usage."""
         return f"<rpcnet block `{self._usage}`>"
 
-    async def __aenter__(self) -> T_co:
+    async def __aenter__(self) -> T:
         """Enter the block."""
         if self._thread is None:
             self._thread = enter_run()

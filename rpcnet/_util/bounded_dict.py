@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
-class BoundedDict(dict[K, V]):
+class BoundedDict[K, V](dict[K, V]):
     """Drops the oldest entry when an assignment exceeds the limit.
 
     An entry keeps its age when its value is replaced; :meth:`renew` makes it the newest.

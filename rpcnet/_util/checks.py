@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import Any, TypeGuard, TypeVar
+from typing import Any, TypeGuard
 
 import attrs
 
 from rpcnet.errors import ConfigError
-
-T = TypeVar("T")
 
 
 def is_number(value: object) -> TypeGuard[float]:
@@ -62,7 +60,7 @@ def between(low: float, high: float) -> Any:
     return validate
 
 
-def checked(name: str, value: T, kind: type) -> T:
+def checked[T](name: str, value: T, kind: type) -> T:
     """Return a setting, after checking its type.
 
     Raises:
@@ -85,7 +83,7 @@ def flattened(arguments: Iterable[Any]) -> list[Any]:
     return items
 
 
-def policy_or_none(name: str, value: T | None, kind: type[T]) -> T | None:
+def policy_or_none[T](name: str, value: T | None, kind: type[T]) -> T | None:
     """Return an optional argument, after checking its type.
 
     Raises:

@@ -20,7 +20,7 @@ def copy_of_error(error: BaseException, traceback: TracebackType | None) -> Base
     # Create the object without running any constructor of the application.
     try:
         copied = builtin.__new__(kind, *error.args)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         copied = _copy_by_extension(error)
     if copied is error:  # No copy could be made.
         return error.with_traceback(traceback)

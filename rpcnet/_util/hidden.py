@@ -15,24 +15,20 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Collection, MutableMapping
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any
 
 from .tracebacks import clear_variables
 
-P = ParamSpec("P")
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
-
-class Hidden(Generic[T_co]):
+class Hidden[T]:
     """A value that no repr shows."""
 
     __slots__ = ("_value",)
 
-    def __init__(self, value: T_co) -> None:
+    def __init__(self, value: T) -> None:
         self._value = value
 
-    def reveal(self) -> T_co:
+    def reveal(self) -> T:
         """Return the value. Pass it on without assigning it to a variable."""
         return self._value
 
@@ -40,7 +36,7 @@ class Hidden(Generic[T_co]):
         return "<hidden>"
 
 
-def hides_variables(function: Callable[P, T]) -> Callable[P, T]:
+def hides_variables[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Decorate a plain function, so that if it raises, its frame and the frames below it have no variables."""
 
     @functools.wraps(function)

@@ -16,15 +16,13 @@ The rules of this file:
 from __future__ import annotations
 
 import gc
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import TypeVar, cast
+from typing import cast
 
 from .error_copies import copy_of_error
 
-E = TypeVar("E", bound=BaseException)
 _OWN_MODULES = ("rpcnet.", "trio.", "trio_asyncio.", "outcome.", "asyncio.", "contextlib.")
 _kept: dict[object, BaseException] = {}
 """The errors inside a :func:`keeping_frames` block, each under a key of its own."""
@@ -34,7 +32,7 @@ def clear_own_frames(error: BaseException | None) -> None:
     """Drop the variables of the finished frames of an error that belong to rpcnet, Trio or asyncio."""
     for frame in _finished_frames(error):
         if _is_own(frame):
-            _clear(frame)
+            frame.clear()
 
 
 def drop_own_frames(error: BaseException) -> None:
@@ -54,7 +52,7 @@ def clear_all_frames(error: BaseException) -> None:
     kept = {frame for kept_error in _kept.copy().values() for frame in _finished_frames(kept_error)}
     for frame in _finished_frames(error):
         if frame not in kept:
-            _clear(frame)
+            frame.clear()
 
 
 @contextmanager
@@ -76,13 +74,13 @@ def clear_variables(error: BaseException, *, until: BaseException | None) -> Non
         until: an earlier error that the caller was already handling. It is left alone.
     """
     for frame in _finished_frames(error, until):
-        _clear(frame)
+        frame.clear()
     for chained in _with_causes(error, until):
         if chained.__suppress_context__:
             _drop_context(chained)  # a UnicodeError has the whole text in its repr
 
 
-def as_result(error: E) -> E:
+def as_result[E: BaseException](error: E) -> E:
     """Remove the traceback of an error that is stored in place of a result, and return the error.
 
     The frames of the traceback would refer to the object that stores the error, which would be a cycle.
@@ -97,7 +95,7 @@ def as_result(error: E) -> E:
     return error.with_traceback(None)
 
 
-def without_traceback(error: E) -> E:
+def without_traceback[E: BaseException](error: E) -> E:
     """Return a copy of an error without traceback and context, for an object that raises a stored error repeatedly."""
     copy = cast("E", copy_of_error(error, None))
     _drop_context(copy)
@@ -113,14 +111,6 @@ def _has_finished(frame: FrameType) -> bool:
     """Return whether a frame has returned or raised."""
     # Until then, its thread or its generator owns the variables, and the garbage collector does not track the frame.
     return gc.is_tracked(frame)
-
-
-def _clear(frame: FrameType) -> None:
-    frame.clear()
-    if sys.version_info < (3, 13):
-        # If an error tracker has read `f_locals`, the frame keeps a copy of its variables, which `clear` misses.
-        # Reading `f_locals` again updates that copy, and so empties it.
-        frame.f_locals  # noqa: B018
 
 
 def _finished_frames(error: BaseException | None, until: BaseException | None = None) -> dict[FrameType, None]:

@@ -233,7 +233,7 @@ class Question:
             raise rpcnet.DeadlineExceeded(f"{self.node or 'the node'} has not answered within {timeout:g} s")
 
     @asynccontextmanager
-    async def _reached(self, serving: str, *, changes_it: bool) -> AsyncGenerator[StubMaker, None]:
+    async def _reached(self, serving: str, *, changes_it: bool) -> AsyncGenerator[StubMaker]:
         """Connect to the selected node, and yield a function that creates stubs for it."""
         node = self.node
         seeds = split_seeds(self.seeds)
@@ -264,9 +264,7 @@ class Question:
             return await stack.enter_async_context(opened)
 
     @asynccontextmanager
-    async def _reached_members(
-        self, where: str | None, config: rpcnet.RpcConfig | None
-    ) -> AsyncGenerator[Members, None]:
+    async def _reached_members(self, where: str | None, config: rpcnet.RpcConfig | None) -> AsyncGenerator[Members]:
         """Yield the nodes that the options allow a command to ask.
 
         The result has two parts, so that a command only connects to the whole cluster if it has to:

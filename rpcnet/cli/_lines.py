@@ -218,7 +218,7 @@ class InputLines:
         return lines
 
 
-async def input_blocks() -> AsyncGenerator[bytes, None]:
+async def input_blocks() -> AsyncGenerator[bytes]:
     """Yield standard input in blocks, as it arrives."""
     while block := await trio.to_thread.run_sync(_read, abandon_on_cancel=True):
         yield block

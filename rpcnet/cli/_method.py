@@ -250,7 +250,7 @@ class DescribedMethod(msgspec.Struct, frozen=True, eq=False):
             raise InvalidInput(f"{self.method.full_name}: has a stream, and cannot be measured")
         return partial(self.function, *arguments(self.method, self.values, words, data))
 
-    async def _requests(self, kind: TypeSchema) -> AsyncGenerator[Any, None]:
+    async def _requests(self, kind: TypeSchema) -> AsyncGenerator[Any]:
         """Yield a value of this type for each line of JSON on standard input."""
         line_number = 1
         try:

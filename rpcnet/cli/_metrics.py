@@ -20,7 +20,7 @@ def needing_prometheus(setting: str) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def metrics_endpoint(setting: str, bind: str) -> AsyncGenerator[Callable[..., Awaitable[None]], None]:
+async def metrics_endpoint(setting: str, bind: str) -> AsyncGenerator[Callable[..., Awaitable[None]]]:
     """Bind the address for Prometheus, and yield ``serve``, the async function that answers its requests.
 
     ``await nursery.start(serve, node)`` returns the URL. Binding is a separate step, so that a mistake in the address

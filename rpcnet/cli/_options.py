@@ -18,7 +18,7 @@ import socket
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any, Concatenate, ParamSpec, TypeVar
+from typing import Annotated, Any, Concatenate
 
 import attrs
 import click
@@ -235,11 +235,9 @@ def security_of(
     return None if cluster is None else rpcnet.Security.default(cluster=cluster)
 
 
-S = TypeVar("S", bound=attrs.AttrsInstance)
-P = ParamSpec("P")
-
-
-def sharing(options: type[S]) -> Callable[[Callable[Concatenate[S, P], None]], Callable[..., None]]:
+def sharing[S: attrs.AttrsInstance, **P](
+    options: type[S],
+) -> Callable[[Callable[Concatenate[S, P], None]], Callable[..., None]]:
     """Return a decorator that adds the fields of an attrs class to a command, as options.
 
     click derives the options of a command from the signature of its function. So the decorator returns a function with

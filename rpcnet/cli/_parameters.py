@@ -14,11 +14,10 @@ import math
 from collections.abc import Callable
 from enum import Enum
 from pathlib import Path
-from typing import Any, TypeAlias, TypeVar, get_args
+from typing import Any, TypeAlias, get_args
 
 import click
 
-F = TypeVar("F", bound=Callable[..., None])
 Declaration: TypeAlias = Callable[[str, dict[str, Any]], click.Parameter]
 """Creates a parameter of click, given its name, and the settings that follow from its default."""
 
@@ -108,7 +107,7 @@ class CommandGroup(click.Group):
         return list(self.commands)
 
 
-def subcommand(group: click.Group, name: str) -> Callable[[F], F]:
+def subcommand[F: Callable[..., None]](group: click.Group, name: str) -> Callable[[F], F]:
     """Return a decorator that adds a function to a group of commands."""
 
     def add(function: F) -> F:

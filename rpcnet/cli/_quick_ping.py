@@ -146,7 +146,7 @@ def _ask(address: str, service: str, timeout: float) -> tuple[HealthFlags, float
     """
     try:
         candidates = socket.getaddrinfo(*parse_address(address), type=socket.SOCK_DGRAM)
-    except (OSError, ConfigError):
+    except OSError, ConfigError:
         return None
     secret = _gossip_secret()
     if secret is None:
@@ -159,7 +159,7 @@ def _ask(address: str, service: str, timeout: float) -> tuple[HealthFlags, float
             with socket.socket(family, kind, protocol) as port:
                 port.connect(socket_address)
                 return _wait_for_answer(port, question, deadline)
-        except (ConnectionRefusedError, ConnectionResetError):  # Windows reports a closed port as a reset.
+        except ConnectionRefusedError, ConnectionResetError:  # Windows reports a closed port as a reset.
             continue
         except OSError:
             return None

@@ -77,7 +77,7 @@ def ending_signals(drain_timeout: float = 0.0) -> Iterator[AsyncIterator[int] | 
 
 
 @asynccontextmanager
-async def in_background(task: Callable[[], Awaitable[None]]) -> AsyncGenerator[None, None]:
+async def in_background(task: Callable[[], Awaitable[None]]) -> AsyncGenerator[None]:
     """Run a task concurrently with a block, and cancel it at the end of the block."""
 
     async def run(task_status: trio.TaskStatus[None]) -> None:
@@ -89,7 +89,7 @@ async def in_background(task: Callable[[], Awaitable[None]]) -> AsyncGenerator[N
 
 
 @asynccontextmanager
-async def started_in_background(task: Callable[..., Awaitable[object]]) -> AsyncGenerator[Any, None]:
+async def started_in_background(task: Callable[..., Awaitable[object]]) -> AsyncGenerator[Any]:
     """Start a task, yield the value that it reports as started, and cancel the task at the end of the block.
 
     If the block or the task fails, the first error is raised, without an exception group.

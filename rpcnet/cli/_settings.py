@@ -37,7 +37,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from decimal import Decimal
 from functools import cache
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import attrs
 import click
@@ -50,8 +50,6 @@ from rpcnet._util.text import decode_text
 
 from ._options import split_seeds
 from ._unused import warn_unused
-
-C = TypeVar("C", bound=attrs.AttrsInstance)
 
 # The names that a file may have outside of tables, in groups.
 _ADDRESSES = {"bind": False, "advertise": True, "metrics": False}
@@ -325,7 +323,7 @@ class _File:
                 changes[part] = self._configured_part(part, getattr(config, part))
         return self._changed(config, changes)
 
-    def _configured_part(self, part: str, old: C) -> C:
+    def _configured_part[C: attrs.AttrsInstance](self, part: str, old: C) -> C:
         """Return one part of a config, such as its ``GossipConfig``, with the changes from the table of that name."""
         field_names = [field.name for field in attrs.fields(type(old))]
         table = self._checked_names(self._table(part), field_names, part)
@@ -336,7 +334,7 @@ class _File:
             table["strategy"] = self._strategy(table["strategy"])
         return self._changed(old, table, part)
 
-    def _changed(self, old: C, changes: Mapping[str, Any], *origin: str) -> C:
+    def _changed[C: attrs.AttrsInstance](self, old: C, changes: Mapping[str, Any], *origin: str) -> C:
         """Return a config, or a part of one, with changes. An error gets the line of the setting that it names."""
         try:
             return attrs.evolve(old, **changes)  # type: ignore[misc]  # every part is an attrs class

@@ -123,7 +123,7 @@ async def watch_live(
 
 
 @asynccontextmanager
-async def until_q(terminal: int = 0) -> AsyncGenerator[None, None]:
+async def until_q(terminal: int = 0) -> AsyncGenerator[None]:
     """Run a block until it ends or the user presses ``q`` at a terminal, by default standard input."""
     if not os.isatty(terminal):
         yield

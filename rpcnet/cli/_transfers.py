@@ -29,7 +29,7 @@ PIPE = Path("-")
 """Standard input or output in place of a file."""
 
 
-async def counted(blocks: AsyncIterator[bytes], progress: Callable[[int], None] | None) -> AsyncGenerator[bytes, None]:
+async def counted(blocks: AsyncIterator[bytes], progress: Callable[[int], None] | None) -> AsyncGenerator[bytes]:
     """Yield the blocks, and call ``progress`` with the number of bytes so far after each block."""
     position = 0
     async for block in blocks:
@@ -57,7 +57,7 @@ class Transfer(msgspec.Struct, frozen=True):
     notice if the saved part belongs to another file.
     """
 
-    async def after_overlap(self, blocks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+    async def after_overlap(self, blocks: AsyncIterator[bytes]) -> AsyncGenerator[bytes]:
         """Check that a stream begins with the overlap, and yield the rest of the stream.
 
         For example, with the overlap ``b"abc"``, the blocks ``b"ab"`` and ``b"cde"`` yield ``b""`` and ``b"de"``.

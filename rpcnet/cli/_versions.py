@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 import trio
@@ -26,13 +26,11 @@ import trio
 import rpcnet
 from rpcnet.service import BUILTIN_PREFIX
 
-T = TypeVar("T")
-
 
 class StubMaker(Protocol):
     """Creates stubs that call the node."""
 
-    def __call__(self, service: Callable[..., T], /, *, metadata: Mapping[str, str] | None = None) -> T:
+    def __call__[T](self, service: Callable[..., T], /, *, metadata: Mapping[str, str] | None = None) -> T:
         """Return a stub of a service."""
 
 
@@ -137,7 +135,7 @@ class Members:
             return [version async for version in self.each_version(name)]  # This asks only one node.
         return await _ask_all(_serving(await self.all(), name), name)
 
-    async def each_version(self, name: str) -> AsyncGenerator[Version, None]:
+    async def each_version(self, name: str) -> AsyncGenerator[Version]:
         """Yield the versions of a method. The other nodes are only asked if the caller wants more than one version.
 
         The first version comes from the connected node, or else from the most suitable node. A built-in service is

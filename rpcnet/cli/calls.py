@@ -125,7 +125,7 @@ class _Survey(msgspec.Struct, eq=False):
                 seconds_left = max(trio.current_effective_deadline() - trio.current_time(), 0)
                 with trio.fail_after(min(NODE_TIMEOUT, 0.8 * seconds_left)):
                     listing = await self._listing_of(member)
-        except (trio.TooSlowError, rpcnet.DeadlineExceeded):
+        except trio.TooSlowError, rpcnet.DeadlineExceeded:
             text = f"{shown} does not respond; a handler may block its event loop"
             self.errors[name] = rpcnet.DeadlineExceeded(text)
         except rpcnet.Unimplemented:

@@ -417,7 +417,7 @@ def _middleware(options: _Options) -> list[rpcnet.Middleware[rpcnet.ClientCall]]
 @asynccontextmanager
 async def _metrics(
     application: Gateway, bind: str | None, middleware: Sequence[object], security: rpcnet.Security | None
-) -> AsyncGenerator[None, None]:
+) -> AsyncGenerator[None]:
     """Serve the metrics of a single gateway process during a block, if ``--metrics`` has given an address."""
     if bind is None:
         yield
@@ -430,7 +430,7 @@ async def _metrics(
 
 
 @asynccontextmanager
-async def _metrics_of_children(parent: GatewayParent, bind: str | None) -> AsyncGenerator[None, None]:
+async def _metrics_of_children(parent: GatewayParent, bind: str | None) -> AsyncGenerator[None]:
     """Serve the combined metrics of the child processes during a block, if ``--metrics`` has given an address."""
     if bind is None:
         yield

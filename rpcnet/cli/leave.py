@@ -52,7 +52,7 @@ async def _wait_until_gone(admin: rpcnet.Admin, seconds: float) -> None:
         while True:
             try:
                 report = await admin.info()
-            except (rpcnet.Unavailable, rpcnet.NoWorkers):  # NoWorkers means that the cluster knows that it has left.
+            except rpcnet.Unavailable, rpcnet.NoWorkers:  # NoWorkers means that the cluster knows that it has left.
                 return
             if report.state is rpcnet.NodeState.LEFT:
                 return

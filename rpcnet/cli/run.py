@@ -395,7 +395,7 @@ class _Supervisor(msgspec.Struct, eq=False):
             self._end_requested.set()
             self._send(number)
 
-    async def watch_files(self, changes: AsyncGenerator[Iterable[tuple[object, str]], None]) -> None:
+    async def watch_files(self, changes: AsyncGenerator[Iterable[tuple[object, str]]]) -> None:
         """End the child when a file has changed. The child gets only one SIGTERM: a second would cut its calls."""
         async with aclosing(changes):
             async for changed in changes:

@@ -406,7 +406,7 @@ async def _close(generator: AsyncGenerator[Any, Any]) -> None:
 
 
 @asynccontextmanager
-async def open_loop(process: Process, report: Report, cleanup_timeout: float) -> AsyncGenerator[AsyncioBridge, None]:
+async def open_loop(process: Process, report: Report, cleanup_timeout: float) -> AsyncGenerator[AsyncioBridge]:
     """Run a simulated loop for the duration of a block, and yield its bridge.
 
     Tasks that are still running when the block ends are cancelled, and get ``cleanup_timeout`` seconds to end.

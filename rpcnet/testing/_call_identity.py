@@ -17,7 +17,7 @@ addresses, and with the same id, method and arguments. Until then, the newest co
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 import attrs
@@ -29,7 +29,6 @@ from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._net.rpc.server_session import ServerSession
 from rpcnet._util.bounded_dict import BoundedDict
 
-Call = TypeVar("Call")
 _MAX_REQUESTS = 16_384
 """How many requests of one connection are remembered until their handlers start."""
 _MAX_UNPAIRED = 256
@@ -46,7 +45,7 @@ class Port(NamedTuple):
 
 
 @attrs.define(eq=False)
-class _Connection(Generic[Call]):
+class _Connection[Call]:
     """The caller's end of a connection. It outlives its session, because a request may arrive after a crash."""
 
     source: str
@@ -57,7 +56,7 @@ class _Connection(Generic[Call]):
     """The call and the content of each request whose handler has not started, by request id."""
 
 
-class Requests(Generic[Call]):
+class Requests[Call]:
     """The requests that are on their way in one run."""
 
     def __init__(self) -> None:

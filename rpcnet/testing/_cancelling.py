@@ -78,7 +78,7 @@ async def call_and_cancel(function: Callable[[], Awaitable[object]], *, within: 
                     scope.cancel(reason="a conformance check cancels it before it begins")
                 cancellation.value = await _watched(_as_coroutine(function), scope, cancellation)
                 cancellation.has_returned = True
-        except (trio.Cancelled, KeyboardInterrupt):
+        except trio.Cancelled, KeyboardInterrupt:
             raise
         except BaseException as error:  # noqa: BLE001 - reported to the caller
             cancellation.error = error

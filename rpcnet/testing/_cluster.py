@@ -42,7 +42,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Se
 from contextlib import suppress
 from functools import partial
 from itertools import combinations, count, product
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, TypeAlias, cast
 
 import attrs
 import trio
@@ -93,7 +93,6 @@ from ._virtual import simulated_security
 
 __all__ = ["SimulatedCluster", "SimulatedNode"]
 
-T = TypeVar("T")
 _MAX_START = 10_000
 """How many nodes one call of ``start`` may start."""
 _MAX_WAIT = 1e9
@@ -346,7 +345,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         await self._end_processes()
         self._is_over = True
 
-    async def run_on(self, node: SimulatedNode, function: Callable[..., Awaitable[T]], *args: Any) -> T:
+    async def run_on[T](self, node: SimulatedNode, function: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run an async function as a task of a node, and return its result. A checkpoint.
 
         The task pauses, lags, reads the clock and ends with the node. Code that the scenario runs itself, such as a
@@ -899,7 +898,7 @@ class _Player:
             return
         try:
             await self._cluster.run_on(node, node.node.update_tags, {_TAG: f"{fault.at:g}"})
-        except (trio.BrokenResourceError, RuntimeError):  # A node that has left raises RuntimeError.
+        except trio.BrokenResourceError, RuntimeError:  # A node that has left raises RuntimeError.
             self._note(node, f"is down, so this has no effect: {fault}")
 
     # --- restarting

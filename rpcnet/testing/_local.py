@@ -21,7 +21,7 @@ from contextlib import (
     contextmanager,
     suppress,
 )
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeAlias, overload
 
 import trio
 
@@ -35,9 +35,6 @@ if TYPE_CHECKING:
     from rpcnet.ext import sync
     from rpcnet.ext.sync._clients import _Awaited, _Streamed
 
-P = ParamSpec("P")
-R = TypeVar("R")
-S = TypeVar("S")
 Services: TypeAlias = Callable[[str], Iterable[object]]
 """Returns the service objects of a node, given the node's name."""
 _START_TIMEOUT = 60.0
@@ -60,7 +57,7 @@ class _Nodes:
         self._stopped = [trio.Event() for _ in range(count)]
 
     @asynccontextmanager
-    async def running(self) -> AsyncGenerator[None, None]:
+    async def running(self) -> AsyncGenerator[None]:
         """Run the nodes for the duration of a block. A single error is raised without a group."""
         try:
             async with trio.open_nursery() as nursery:
@@ -107,7 +104,7 @@ class LocalCluster:
         self.client: rpcnet.ClusterClient = client
         """A client that is not a member."""
 
-    def stub(self, service: Callable[..., S], **options: Any) -> S:
+    def stub[S](self, service: Callable[..., S], **options: Any) -> S:
         """Return a stub of the client, with the options of :meth:`rpcnet.ClusterClient.stub`."""
         return self.client.stub(service, **options)
 
@@ -132,7 +129,7 @@ def open_local_cluster(
     nodes = _Nodes(count, services, options)
 
     @asynccontextmanager
-    async def opened(wrap: Callable[[rpcnet.Node], Any]) -> AsyncGenerator[LocalCluster, None]:
+    async def opened(wrap: Callable[[rpcnet.Node], Any]) -> AsyncGenerator[LocalCluster]:
         """Run the nodes and the client in Trio. ``wrap`` converts each node to the object that the test gets."""
         async with nodes.running(), rpcnet.connect_cluster(nodes.addresses, security=options.get("security")) as client:
             yield LocalCluster(nodes, client, wrap)
@@ -159,9 +156,9 @@ class BlockingLocalCluster:
         """A blocking client that is not a member."""
 
     @overload
-    def method(self, method: _Awaited[P, R], /, **options: Any) -> Callable[P, R]: ...
+    def method[**P, R](self, method: _Awaited[P, R], /, **options: Any) -> Callable[P, R]: ...
     @overload
-    def method(
+    def method[**P, R](
         self, method: _Streamed[P, R], /, **options: Any
     ) -> Callable[P, AbstractContextManager[Iterator[R], None]]: ...
     def method(self, method: Any, /, **options: Any) -> Any:
@@ -171,9 +168,9 @@ class BlockingLocalCluster:
     @overload
     def call(self, method: str, /, *args: object) -> Any: ...
     @overload
-    def call(self, method: _Awaited[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    def call[**P, R](self, method: _Awaited[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
     @overload
-    def call(
+    def call[**P, R](
         self, method: _Streamed[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> AbstractContextManager[Iterator[R], None]: ...
     def call(self, method: Any, /, *args: Any, **kwargs: Any) -> Any:

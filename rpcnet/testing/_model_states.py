@@ -323,13 +323,13 @@ def _fingerprint(snapshot: Snapshot) -> Hashable:
     """Return the contents of a snapshot as a value that later changes of the parts do not affect."""
     # A part without an `==` of its own may be a sentinel, so its identity counts. Of any other part, such as a list,
     # only the class and the place in the state count.
-    stand_ins = {
+    stand_ins: dict[int, Any] = {
         key: (type(part), place)
         for place, (key, (part, _)) in enumerate(snapshot.parts.items())
         if _has_own_equality(type(part))
     }
 
-    def comparable(value: object) -> Hashable:
+    def comparable(value: object) -> Any:
         if id(value) in stand_ins:
             return stand_ins[id(value)]
         return value if is_hashable(value) else object()  # Nothing equals a new object.

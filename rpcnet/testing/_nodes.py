@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import Context, copy_context
 from functools import cached_property, partial
-from typing import Any, Generic, Literal, TypeAlias, TypeVar
+from typing import Any, Literal, TypeAlias
 from weakref import WeakKeyDictionary
 
 import attrs
@@ -36,7 +36,6 @@ from rpcnet.node import Node
 from ._clocks import NodeClock
 from ._killing import ShieldOpener
 
-T = TypeVar("T")
 DiskLoss: TypeAlias = Literal["unsynced", "everything"]
 """What a disk loses: the data that was not synced when its host crashes, or everything when it is wiped."""
 _LINGER = 3600.0
@@ -311,7 +310,7 @@ def _check_plain(what: str, callback: object) -> None:
 
 
 @attrs.define(eq=False)
-class Job(Generic[T]):
+class Job[T]:
     """A function that runs as a task of a node, on behalf of a caller outside."""
 
     function: Callable[..., Awaitable[T]]

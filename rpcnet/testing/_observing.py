@@ -31,7 +31,7 @@ import reprlib
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 import cbor2
@@ -60,7 +60,6 @@ from rpcnet.service import MethodDefinition
 from ._call_identity import Port, Requests, content_of
 from ._nodes import Process, current_process
 
-T = TypeVar("T")
 _MAX_DECODED_BYTES = 16_384
 """Only the size of a longer body is shown."""
 _MAX_CACHED_BYTES = 512
@@ -239,12 +238,12 @@ class CallRecorder:
             content = content_of(attempt.target.full_name, attempt.body)
             self._calls.requests.will_send(self._port, attempt.peer.name or "", session, call, content)
 
-    def until_the_end(self, attempt: Attempt[Any], retries: Awaitable[T]) -> Awaitable[T]:
+    def until_the_end[T](self, attempt: Attempt[Any], retries: Awaitable[T]) -> Awaitable[T]:
         """At the caller, wrap the wait for all attempts of a call, to record a failure while it has no worker."""
         call = self._calls.by_order.get(_order_of(attempt))
         return retries if call is None else self._await_retries(call, attempt.deadline, retries)
 
-    async def _await_retries(self, call: _Call, deadline: float, retries: Awaitable[T]) -> T:
+    async def _await_retries[T](self, call: _Call, deadline: float, retries: Awaitable[T]) -> T:
         try:
             return await retries
         except (RpcNetError, trio.Cancelled) as error:
@@ -341,7 +340,7 @@ def watched_exits(note: Callable[[BaseException], None]) -> Iterator[None]:
     the block is cancelled because a task beside it has failed, ``note`` gets the exception of that task.
     """
 
-    def watched(usual_exit: Callable[..., T]) -> Callable[..., T]:
+    def watched[T](usual_exit: Callable[..., T]) -> Callable[..., T]:
         def watched_exit(manager: object, kind: object, error: BaseException | None, traceback: object) -> T:
             if error is not None and trio.lowlevel.in_trio_task() and current_process() is not None:
                 for cause in _errors_in_nurseries() if isinstance(error, trio.Cancelled) else [error]:

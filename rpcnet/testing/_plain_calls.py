@@ -13,20 +13,17 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Itera
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, contextmanager
 from contextvars import copy_context
-from typing import Any, ParamSpec, TypeVar, overload
+from typing import Any, overload
 
 from rpcnet._services.direct import answers_with_stream, streams_from_thread, written
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 
 @overload
-def call_plain(method: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+def call_plain[**P, R](method: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
 @overload
-def call_plain(
+def call_plain[**P, R](
     method: Callable[P, AbstractAsyncContextManager[AsyncIterator[R]]], /, *args: P.args, **kwargs: P.kwargs
-) -> Generator[R, None, None]: ...
+) -> Generator[R]: ...
 
 
 def call_plain(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -51,14 +48,14 @@ def call_plain(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
 
 
 @contextmanager
-def _one_thread() -> Generator[Callable[..., Any], None, None]:
+def _one_thread() -> Generator[Callable[..., Any]]:
     """Yield ``run(function, *args)``, which calls a function, always in the same thread and context, and waits."""
     in_context: Callable[..., Any] = copy_context().run
     with ThreadPoolExecutor(1) as thread:
         yield lambda *call: thread.submit(in_context, *call).result()
 
 
-def _values_of(start: Callable[[], Iterable[R]]) -> Generator[R, None, None]:
+def _values_of[R](start: Callable[[], Iterable[R]]) -> Generator[R]:
     """Yield the values of a streaming method. Every step of its generator runs in the same thread."""
     with _one_thread() as run:
         iterator = run(lambda: iter(start()))

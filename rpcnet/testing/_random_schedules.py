@@ -36,7 +36,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import permutations, product
 from random import Random
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 import attrs
 
@@ -45,8 +45,6 @@ from rpcnet._util.checks import check_number, check_whole
 from rpcnet.errors import ConfigError
 
 from ._schedules import Bounce, ClusterFault, FaultSchedule, Loss, SlowLink
-
-T = TypeVar("T")
 
 MAX_NODES = 100
 MIN_SECONDS = 1.0
@@ -87,14 +85,14 @@ class _Dice:
         ratio: float = (high / low) ** self._random()
         return round(low * ratio)
 
-    def choice(self, items: Sequence[T]) -> T:
+    def choice[T](self, items: Sequence[T]) -> T:
         return items[self.between(0, len(items) - 1)]
 
-    def shuffled(self, items: Sequence[T]) -> list[T]:
+    def shuffled[T](self, items: Sequence[T]) -> list[T]:
         return sorted(items, key=lambda _: self._random())
 
 
-def _spread(number: int, choices: Sequence[T]) -> T:
+def _spread[T](number: int, choices: Sequence[T]) -> T:
     """Return the choice for a number, such that any range of numbers is spread evenly over the choices.
 
     A search tries consecutive seeds. With independent choices, a hundred seeds could miss a pattern by bad luck. Steps

@@ -371,7 +371,7 @@ async def _error_of(
         with trio.move_on_after(limit) as scope:
             watchdog.bind(scope)  # The watchdog notes where the scenario is at the limit, and can cancel it if stuck.
             await _called(scenario, cluster)
-    except (trio.Cancelled, KeyboardInterrupt, SystemExit, GeneratorExit):
+    except trio.Cancelled, KeyboardInterrupt, SystemExit, GeneratorExit:
         raise
     except BaseException as error:  # Not only `Exception`, from which the errors of `pytest.fail` do not derive.
         if isinstance(error, BaseExceptionGroup) and not isinstance(error, Exception):

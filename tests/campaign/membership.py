@@ -215,7 +215,7 @@ class Tags(Load):
                 try:
                     tags = {"number": f"{count}".rjust(size, "0")}
                     await self.world.cluster.run_on(start.handle, start.node.update_tags, tags)
-                except (RuntimeError, trio.BrokenResourceError):
+                except RuntimeError, trio.BrokenResourceError:
                     if start.is_up:
                         raise
             self.world.counts["tag updates"] += 1

@@ -122,7 +122,7 @@ class Outsiders(Load):
                 with trio.fail_after(5):
                     async with rpcnet.connect(victim.handle.address, security=security) as connection:
                         await connection.stub(Workshop).again(1 << 30, b"", 10, 0.0)
-            except (rpcnet.StatusError, rpcnet.SecurityError, trio.TooSlowError):
+            except rpcnet.StatusError, rpcnet.SecurityError, trio.TooSlowError:
                 self.world.counts["refused"] += 1
             else:
                 self.world.violate("authentication", f"{victim.name} served a client with another secret")

@@ -310,7 +310,7 @@ def draw_type(rng: Drawing) -> Type:
         try:
             found = _draw(rng, rng.choice([1, 2, 2, 3]))
             check_annotation(found.annotation, "here")
-        except (ConfigError, pydantic.PydanticUserError):
+        except ConfigError, pydantic.PydanticUserError:
             continue
         checked = with_constraints(found.annotation, "here", converts=True, default=attrs.NOTHING)
         return attrs.evolve(found, annotation=checked or found.annotation)
@@ -321,7 +321,7 @@ def draw_value(rng: Drawing, kind: Type, odd_share: float = 0.0) -> Any:
     rng.odd_share = odd_share
     try:
         return rng.value(kind)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return NotImplemented
 
 

@@ -232,7 +232,7 @@ class Version:
     def _reads(self, decode: Callable[[bytes], object], body: bytes) -> bool:
         try:
             decode(body)
-        except (InvalidArgument, Internal):
+        except InvalidArgument, Internal:
             return False
         return True
 

@@ -79,7 +79,7 @@ def chain(rng, read, steps):
         try:
             with warnings.catch_warnings(action="ignore"):
                 value = step(frame, *rng.choices(list(frame.columns), k=2), rng.choice)
-        except (Exception, pl.exceptions.PanicException):  # noqa: BLE001 - the step does not suit this frame
+        except Exception, pl.exceptions.PanicException:  # noqa: BLE001 - the step does not suit this frame
             continue
         if value.shape[-1] > 100:
             return

@@ -20,7 +20,6 @@ import rpcnet
 import rpcnet.ext.asyncio as aio
 from _asyncio_loops import in_loops
 from _stepping import run_program
-from _trio_asyncio import needs_trio_asyncio
 from rpcnet.service import Kind, definition_of
 
 pytestmark = pytest.mark.traced
@@ -702,7 +701,6 @@ def test_an_asyncio_program_does_not_need_trio_asyncio(monkeypatch: pytest.Monke
 
 
 @pytest.mark.medium
-@needs_trio_asyncio
 def test_a_failed_task_that_nobody_awaits_is_logged_and_the_node_of_a_trio_program_goes_on(caplog):
     async def send_receipt():
         raise ConnectionError

@@ -11,7 +11,6 @@ from _sites import client_of, in_asyncio, refusal
 
 import rpcnet
 import rpcnet.ext.asyncio as api
-from _trio_asyncio import needs_trio_asyncio
 from rpcnet.ext.gateway import Gateway
 
 METHODS = ["in_trio", "in_asyncio", "in_thread", "in_batch", "streamed"]
@@ -67,7 +66,6 @@ async def test_with_arguments_that_a_thread_decodes(kind):
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="needs worker processes")
-@needs_trio_asyncio  # the service mixes Trio and asyncio
 @in_asyncio
 async def test_in_a_worker_process():
     pool = rpcnet.ProcessPool("_coupons:Coupons", workers=1, middleware="_coupons:MIXED")

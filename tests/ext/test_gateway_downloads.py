@@ -105,7 +105,7 @@ def body_of(response: http.client.HTTPResponse) -> bytes | None:
     try:
         response.begin()
         body = response.read()
-    except (ConnectionError, http.client.HTTPException):
+    except ConnectionError, http.client.HTTPException:
         return None
     return body if response.status == 200 else None
 

@@ -14,7 +14,7 @@ import trio
 import trio.lowlevel
 
 import rpcnet
-from _trio_asyncio import needs_trio_asyncio, trio_asyncio
+from _trio_asyncio import trio_asyncio
 from rpcnet.testing import SimulatedCluster, run
 
 SECURITY = rpcnet.Security.shared_secret(bytes(range(32)))
@@ -49,7 +49,6 @@ class Memory:
         return self.path.name
 
 
-@needs_trio_asyncio
 async def test_a_handler_can_use_a_library_that_needs_asyncio(tmp_path: Path) -> None:
     service = Memory(tmp_path / "facts")
     async with rpcnet.Node("memory", services=[service], security=SECURITY) as node:
@@ -148,7 +147,6 @@ def simulate(scenario: Callable[[Knot, Knot], Any]) -> None:
 
 
 @pytest.mark.medium
-@needs_trio_asyncio
 def test_handlers_under_asyncio_run_side_by_side_in_one_loop() -> None:
     async def scenario(knot: Knot, stub: Knot) -> None:
         begun = trio.current_time()
@@ -163,7 +161,6 @@ def test_handlers_under_asyncio_run_side_by_side_in_one_loop() -> None:
 
 
 @pytest.mark.medium
-@needs_trio_asyncio
 def test_cancelling_a_caller_cancels_the_asyncio_task() -> None:
     async def scenario(knot: Knot, stub: Knot) -> None:
         with trio.move_on_after(1) as scope:
@@ -177,7 +174,6 @@ def test_cancelling_a_caller_cancels_the_asyncio_task() -> None:
 
 
 @pytest.mark.medium
-@needs_trio_asyncio
 def test_an_asyncio_handler_that_ignores_its_cancellation_does_not_delay_others() -> None:
     async def scenario(_: Knot, stub: Knot) -> None:
         begun = trio.current_time()
@@ -190,7 +186,6 @@ def test_an_asyncio_handler_that_ignores_its_cancellation_does_not_delay_others(
 
 
 @pytest.mark.medium
-@needs_trio_asyncio
 def test_errors_of_asyncio_handlers_reach_the_caller_like_any_others(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(_: Knot, stub: Knot) -> None:
         with pytest.raises(Tangled) as tangled:
@@ -205,7 +200,6 @@ def test_errors_of_asyncio_handlers_reach_the_caller_like_any_others(caplog: pyt
 
 
 @pytest.mark.medium
-@needs_trio_asyncio
 def test_a_handler_under_asyncio_knows_its_call_and_what_it_calls_inherits_the_deadline() -> None:
     async def scenario(_: Knot, stub: Knot) -> None:
         with trio.fail_after(5):
@@ -214,23 +208,8 @@ def test_a_handler_under_asyncio_knows_its_call_and_what_it_calls_inherits_the_d
     simulate(scenario)
 
 
-@needs_trio_asyncio
 async def test_the_error_names_the_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "trio_asyncio", None)
     with pytest.raises(rpcnet.ConfigError, match=r"Knot\.\w+ runs under asyncio: pip install trio-asyncio"):
-        async with rpcnet.Node(services=[Knot()], security=SECURITY):
-            pass
-
-
-@pytest.mark.skipif(trio_asyncio is not None, reason="trio-asyncio runs on this Python")
-@pytest.mark.parametrize("is_installed", [True, False])
-async def test_the_error_names_the_alternatives_where_trio_asyncio_does_not_run(
-    is_installed: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if not is_installed:
-        monkeypatch.setitem(sys.modules, "trio_asyncio", None)
-    with pytest.raises(
-        rpcnet.ConfigError, match=r"Knot\.\w+ .* does not run on Python 3\.1.*rpcnet\.ext\.asyncio\.Node"
-    ):
         async with rpcnet.Node(services=[Knot()], security=SECURITY):
             pass

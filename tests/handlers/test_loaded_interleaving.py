@@ -9,13 +9,12 @@ import trio
 
 import rpcnet
 from _stepping import PATIENCE
-from _trio_asyncio import needs_trio_asyncio
 from rpcnet._handlers import batcher
 from tests.handlers.test_loaded_in_threads import until
 
 pytestmark = pytest.mark.medium
 
-IN_ASYNCIO = pytest.param("asyncio_batch", marks=needs_trio_asyncio)
+IN_ASYNCIO = "asyncio_batch"
 
 
 @asynccontextmanager

@@ -13,10 +13,9 @@ import trio
 
 import rpcnet
 from _stepping import PATIENCE
-from _trio_asyncio import needs_trio_asyncio
 from rpcnet._handlers.loaded import loaded_values, value_collector
 
-KINDS = ["returning", "generator", "trio", pytest.param("asyncio", marks=needs_trio_asyncio)]
+KINDS = ["returning", "generator", "trio", "asyncio"]
 
 
 class Tensor:

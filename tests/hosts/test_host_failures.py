@@ -111,13 +111,13 @@ def test_if_no_host_starts_the_error_names_each_with_its_cause_and_remedy(tmp_pa
         Host(
             "b", command=shell("echo no pod >&2; exit 3")
         ): "b has not started, .*exit code 3; check that .*\n +no pod",
-        Host("c", command=["env"], python=hidden): "c has not .*install Python 3.11.*\n +found no Python as .*injected",
+        Host("c", command=["env"], python=hidden): "c has not .*install Python 3.14.*\n +found no Python as .*injected",
         Host("d", command=["env", "PYTHONPATH="], python=bare): "d has no rpcnet in .*install=True",
         Host("e", command=["env", f"PYTHONPATH={tmp_path / 'old'}"]): "e has another rpcnet .*0.1.0.*install=True",
         Host("f", command=["env"], directory=tmp_path / "no"): "f cannot work in .*No such file.*create it",
         Host("g", command=shell("printf Password:; exec sleep 600"), start_timeout=0.3): "g has not answered .*prompt",
-        Host("h", command=greeting("3.8")): "h has Python 3.8, but rpcnet needs 3.11",
-        Host("i", command=greeting("3.11", "while echo y; do :; done")): "i has sent stray output, b'y.*login scripts",
+        Host("h", command=greeting("3.8")): "h has Python 3.8, but rpcnet needs 3.14",
+        Host("i", command=greeting("3.14", "while echo y; do :; done")): "i has sent stray output, b'y.*login scripts",
         Host("j", command=shell(full_disk)): "j cannot store the code .*set TMPDIR",
     }
     with pytest.raises(rpcnet.NodeCrashed, match="no host has started") as caught:

@@ -37,8 +37,6 @@ LINUX_ONLY = {
     """,
 }
 """For each module, patterns of the names that macOS lacks."""
-if sys.version_info < (3, 13):
-    LINUX_ONLY["os"] += " waitid"
 
 LINUX_DIRECTORIES = ("/proc/", "/sys/", "/dev/shm/")
 MAX_SOCKET_PATH_BYTES = 103

@@ -11,7 +11,6 @@ from _pools import PATIENCE, config, gil_held, needs_workers, pids, until
 from _worker_apps import folder
 
 import rpcnet
-from _trio_asyncio import needs_trio_asyncio
 from rpcnet._handlers import call_listing, call_stacks
 
 pytestmark = [pytest.mark.trio, pytest.mark.slow]
@@ -52,9 +51,7 @@ async def read_all(method):
 
 
 @pytest.mark.parametrize("has_middleware", [False, True])
-@pytest.mark.parametrize(
-    "place", [pytest.param("node", marks=needs_trio_asyncio), pytest.param("worker", marks=needs_workers)]
-)
+@pytest.mark.parametrize("place", ["node", pytest.param("worker", marks=needs_workers)])
 async def test_each_call_has_the_stack_of_its_own_handler(place, has_middleware):
     if place == "node":
         opened = stuck([kind() for kind in app.kinds], app.layers * has_middleware)

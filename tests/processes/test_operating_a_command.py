@@ -203,7 +203,7 @@ def children_of(pid):
     for path in Path("/proc").glob("[0-9]*/stat"):
         try:
             state, parent = path.read_text("utf-8", "replace").rpartition(") ")[2].split()[:2]
-        except (OSError, ValueError):  # it has just ended
+        except OSError, ValueError:  # it has just ended
             continue
         if int(parent) == pid:
             found[int(path.parent.name)] = state

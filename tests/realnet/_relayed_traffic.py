@@ -60,7 +60,7 @@ async def client(seed):
                         assert number == next(expected)
                         seen[f"values {name}"] += 1
                 faults.append(f"the endless stream of {name} has ended normally")
-            except (rpcnet.Unavailable, rpcnet.NoWorkers):  # the latter once the node has been declared failed
+            except rpcnet.Unavailable, rpcnet.NoWorkers:  # the latter once the node has been declared failed
                 seen[f"broken {name}"] += 1
             await trio.sleep(0.5)
 

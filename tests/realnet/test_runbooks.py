@@ -251,7 +251,7 @@ async def test_a_certificate_authority_can_be_replaced_while_the_nodes_run(tmp_p
         try:
             async with rpcnet.connect(address, security=security) as connection:
                 return (await connection.stub(rpcnet.Admin).info()).cluster.alive == 2
-        except (rpcnet.Unauthenticated, rpcnet.SecurityError):
+        except rpcnet.Unauthenticated, rpcnet.SecurityError:
             return False
 
     both = tmp_path / "both.pem"

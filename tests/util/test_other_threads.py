@@ -13,7 +13,7 @@ import trio
 
 import rpcnet
 from _stepping import run_program
-from _trio_asyncio import needs_trio_asyncio, trio_asyncio
+from _trio_asyncio import trio_asyncio
 
 SECURITY = rpcnet.Security.shared_secret(bytes(range(32)))
 Use = Callable[[], Coroutine[Any, Any, object]]
@@ -135,7 +135,6 @@ async def test_a_thread_calls_with_the_token_of_the_run() -> None:
 
 
 @pytest.mark.medium
-@needs_trio_asyncio
 async def test_use_from_an_asyncio_task_in_the_thread_of_trio_is_rejected_and_has_no_effect() -> None:
     async with rpcnet.Node("a", services=[Greeter()], security=SECURITY) as node:
         greeter = node.stub(Greeter)

@@ -15,7 +15,7 @@ from outcome import capture
 from trio.lowlevel import current_task
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from _trio_asyncio import needs_trio_asyncio, trio_asyncio
+from _trio_asyncio import trio_asyncio
 from rpcnet._util import trio_internals as internals
 
 pytestmark = pytest.mark.quick
@@ -248,7 +248,6 @@ async def test_descendants_inherit_the_protection_from_ctrl_c():
         nursery.start_soon(child)
 
 
-@needs_trio_asyncio
 async def test_a_cancelled_wait_of_trio_asyncio_is_found():
     started = trio.Event()
 

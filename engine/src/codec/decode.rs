@@ -11,7 +11,7 @@ use super::pace::Pace;
 use super::plan::{Node, NodeId, Plan, Union};
 use super::wire::{Item, Kind, Reader};
 use super::zones::ReceivedZones;
-use super::{new_bytes, require, Limits, Outcome, Stop};
+use super::{Limits, Outcome, Stop, new_bytes, require};
 
 type Object<'py> = Bound<'py, PyAny>;
 

@@ -8,12 +8,12 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyFrozenSet, PyInt, PyList, 
 
 use super::decode::Decoder;
 use super::keys::SentKeys;
-use super::leaves::{datetime_text, Uuid};
+use super::leaves::{Uuid, datetime_text};
 use super::pace::Pace;
 use super::plan::{Choice, Leaf, Node, NodeId, Plan, Union};
 use super::wire::{Item, Kind, Writer};
 use super::zones::SentZones;
-use super::{require, Limits, Outcome, Stop};
+use super::{Limits, Outcome, Stop, require};
 
 /// Integers up to this size are floats without rounding.
 const MAX_EXACT_FLOAT: u64 = 1 << 53;

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
 
-use super::{require, Outcome};
+use super::{Outcome, require};
 
 /// Notices keys that are equal as they are sent, although they may differ as objects.
 ///

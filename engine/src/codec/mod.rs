@@ -57,11 +57,7 @@ type Outcome<T> = Result<T, Stop>;
 
 /// Declines unless a condition holds.
 fn require(condition: bool) -> Outcome<()> {
-    if condition {
-        Ok(())
-    } else {
-        Err(Stop::Declined)
-    }
+    if condition { Ok(()) } else { Err(Stop::Declined) }
 }
 
 /// The limits of a conversion; `rpcnet/_core/codec/native.py` describes them.

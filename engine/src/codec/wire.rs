@@ -3,7 +3,7 @@
 //! The writer produces the same bytes as cbor2. The reader declines indefinite lengths, simple values other than
 //! booleans and null, floats that the writer would write in another size, and tags where it expects no typed array.
 
-use super::{require, Outcome, Stop};
+use super::{Outcome, Stop, require};
 
 const UNSIGNED: u8 = 0;
 const NEGATIVE: u8 = 1;
@@ -357,17 +357,21 @@ mod tests {
             b"\xd8\x28\x82\x41a\x41b",
             &[0xc0; 99],
         ];
-        assert!(others
-            .into_iter()
-            .all(|bytes| Reader::new(bytes).typed_array().is_err()));
+        assert!(
+            others
+                .into_iter()
+                .all(|bytes| Reader::new(bytes).typed_array().is_err())
+        );
     }
 
     #[test]
     fn tags_indefinite_lengths_and_rare_values_are_declined() {
         let firsts = [0xc2, 0xd8, 0x5f, 0x7f, 0x9f, 0xbf, 0x1c, 0xf7, 0xf8, 0xf9, 0xfa, 0xff];
-        assert!(firsts
-            .into_iter()
-            .all(|first| Reader::new(&[first, 0, 0, 0, 0, 0, 0, 0, 0]).item().is_err()));
+        assert!(
+            firsts
+                .into_iter()
+                .all(|first| Reader::new(&[first, 0, 0, 0, 0, 0, 0, 0, 0]).item().is_err())
+        );
         assert!(Reader::new(b"\x3b\x80\x00\x00\x00\x00\x00\x00\x00").item().is_err());
     }
 }

@@ -11,7 +11,7 @@ use pyo3::types::{PyString, PyTuple};
 
 use super::pace::Pace;
 use super::wire::{Item, Reader, Writer};
-use super::{require, Outcome, Stop};
+use super::{Outcome, Stop, require};
 
 /// A key and a fold.
 type Zone = (String, u8);

@@ -12,7 +12,7 @@ use super::{Endpoint, LinkId, Routed};
 use crate::activity::FULL_BYTES;
 use crate::ids::ID_BYTES;
 use crate::panics::catch_panic;
-use crate::socket::{LocalAddress, Message, Socket, MESSAGES};
+use crate::socket::{LocalAddress, MESSAGES, Message, Socket};
 
 /// Full datagrams that share memory; a peer can make a few bytes keep that of all of them.
 const BLOCK_DATAGRAMS: usize = 8;

@@ -20,7 +20,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from importlib.metadata import version
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import attrs
 import trio
@@ -34,7 +34,6 @@ from .service import Cache
 
 __all__ = ["Answerer", "Counters", "MemcachedPort"]
 
-T = TypeVar("T")
 Send: TypeAlias = Callable[[bytes], Awaitable[None]]
 
 _FAILURES = (Outcome.HALTED, Outcome.UNREACHABLE, Outcome.UNKNOWN)
@@ -99,7 +98,7 @@ class Answerer:
             await send(b"".join([replies.written(write.verb, result) for write, result in pairs if not write.is_quiet]))
 
 
-def _portions(items: Sequence[T]) -> Iterator[Sequence[T]]:
+def _portions[T](items: Sequence[T]) -> Iterator[Sequence[T]]:
     return (items[start : start + _PORTION] for start in range(0, len(items), _PORTION))
 
 
@@ -162,7 +161,7 @@ class MemcachedPort:
                     await stream.send_all(b"ERROR Too many open connections\r\n")
                 else:
                     await self._converse(stream)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             pass  # the client has disconnected
         except Exception:
             log.exception("a connection of a memcached client failed")

@@ -16,7 +16,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 import trio
 
@@ -26,8 +26,6 @@ from .contract import SERVICE, Replica
 
 __all__ = ["MAX_KEYS", "PARCEL_BYTES", "Peers", "Progress", "by_node", "parcels", "ranking"]
 
-T = TypeVar("T")
-R = TypeVar("R")
 Progress: TypeAlias = Callable[[], None]
 """Reports progress in a call that consists of several messages."""
 
@@ -39,7 +37,7 @@ MAX_KEYS = 500
 log = logging.getLogger("p2p_cache")
 
 
-def parcels(items: Iterable[T], size: Callable[[T], int]) -> Iterator[list[T]]:
+def parcels[T](items: Iterable[T], size: Callable[[T], int]) -> Iterator[list[T]]:
     """Divide items into lists that fit into one message each, in order; no list is empty."""
     parcel: list[T] = []
     total = 0
@@ -154,7 +152,7 @@ class Peers:
         """Return all nodes that hold entries and may answer, including suspected ones."""
         return [peer.id for peer in self.node.registry.nodes() if peer.is_usable and SERVICE in peer.services]
 
-    async def ask(
+    async def ask[T, R](
         self,
         work: Mapping[str, T],
         call: Callable[[Replica, T, Progress], Awaitable[R]],
@@ -213,7 +211,7 @@ class Peers:
         return self._stubs[node_id]
 
 
-def by_node(places: Mapping[T, Iterable[str]]) -> dict[str, list[T]]:
+def by_node[T](places: Mapping[T, Iterable[str]]) -> dict[str, list[T]]:
     """Invert a mapping from items to nodes: ``{"k": ["a", "b"]}`` becomes ``{"a": ["k"], "b": ["k"]}``."""
     items_by_node: dict[str, list[T]] = {}
     for item, node_ids in places.items():

@@ -160,7 +160,7 @@ class Cache:
             await self._mover.hand_over()
 
     @asynccontextmanager
-    async def running(self, node: rpcnet.Node) -> AsyncGenerator[None, None]:
+    async def running(self, node: rpcnet.Node) -> AsyncGenerator[None]:
         """Attach the node, move entries during the block, and hand over at its end, however it ends."""
         self.attach(node)
         ended_by: BaseException | None = None

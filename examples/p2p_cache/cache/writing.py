@@ -58,7 +58,7 @@ class KeyLocks:
         return len(self._locks)
 
     @asynccontextmanager
-    async def hold(self, keys: Iterable[str]) -> AsyncGenerator[None, None]:
+    async def hold(self, keys: Iterable[str]) -> AsyncGenerator[None]:
         """Hold the locks of keys, acquired in sorted order, which prevents deadlocks. A checkpoint."""
         async with AsyncExitStack() as stack:
             for key in sorted(set(keys)):
@@ -110,7 +110,7 @@ class Writer:
         return Version(first, f"{local.id}/{local.boot_id}")
 
     @contextmanager
-    def request(self, count: int) -> Generator[Request, None, None]:
+    def request(self, count: int) -> Generator[Request]:
         """Begin a request for a number of changes, which can be renewed until the block ends."""
         request = Request(self._peers.node.id, self._reserve(count))
         self._waiting[request] = count

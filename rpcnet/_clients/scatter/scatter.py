@@ -45,7 +45,7 @@ from functools import partial
 from itertools import count
 from threading import get_ident
 from types import TracebackType
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import Any, Literal, overload
 
 import trio
 from trio.lowlevel import ParkingLot
@@ -455,17 +455,13 @@ def awaitable_of(function: Callable[[Any], object], item: object) -> Awaitable[o
     return result
 
 
-async def _with_checkpoints(items: Iterable[object]) -> AsyncGenerator[object, None]:
+async def _with_checkpoints(items: Iterable[object]) -> AsyncGenerator[object]:
     for item in items:
         yield item
         await trio.lowlevel.checkpoint()
 
 
-_T = TypeVar("_T")
-_R = TypeVar("_R")
-
-
-class ScatterResults(AsyncIterator[_R], LatestResult[_T], Generic[_T, _R]):
+class ScatterResults[T, R](AsyncIterator[R], LatestResult[T]):
     """The results of :func:`scatter`: an async iterator.
 
     An error is raised where the next result is read, with a note that has the index of its item. An error of the
@@ -488,7 +484,7 @@ class ScatterResults(AsyncIterator[_R], LatestResult[_T], Generic[_T, _R]):
         """Return the name of the method or function."""
         return f"<rpcnet results of {self._calls.name}>"
 
-    async def __anext__(self) -> _R:
+    async def __anext__(self) -> R:
         """Return the next result. A checkpoint at least every 64 results; cancelling loses none.
 
         Raises:
@@ -512,22 +508,22 @@ class ScatterResults(AsyncIterator[_R], LatestResult[_T], Generic[_T, _R]):
             if record is None:  # The `scatter` is over, either with an error or because all results have been read.
                 self._window.raise_error()
                 raise StopAsyncIteration
-        result: _R = record.result
+        result: R = record.result
         return result
 
 
-class _Scatter(AsyncOnlyStream, AbstractAsyncContextManager[ScatterResults[_T, _R]]):
+class _Scatter[T, R](AsyncOnlyStream, AbstractAsyncContextManager[ScatterResults[T, R]]):
     """The block in which results are read."""
 
     _usage = "async with rpcnet.scatter(...) as results:"
 
-    def __init__(self, calls: ManyCalls, items: Iterable[_T] | AsyncIterable[_T]) -> None:
+    def __init__(self, calls: ManyCalls, items: Iterable[T] | AsyncIterable[T]) -> None:
         self._calls = calls
         self._items = [items]  # in a list, from which `ManyCalls.run` removes them
         self._manager: AbstractAsyncContextManager[trio.Nursery] | None = None
         self._nursery: trio.Nursery | None = None
 
-    async def __aenter__(self) -> ScatterResults[_T, _R]:
+    async def __aenter__(self) -> ScatterResults[T, R]:
         """Start the calls. Not a checkpoint."""
         if self._manager is not None:
             raise RuntimeError("results can be entered once; call scatter again")
@@ -567,9 +563,9 @@ class _Scatter(AsyncOnlyStream, AbstractAsyncContextManager[ScatterResults[_T, _
 
 
 @overload
-def scatter(
-    method: Callable[[_T], Coroutine[Any, Any, _R]],
-    items: Iterable[_T] | AsyncIterable[_T],
+def scatter[T, R](
+    method: Callable[[T], Coroutine[Any, Any, R]],
+    items: Iterable[T] | AsyncIterable[T],
     *,
     where: str | Selector = "",
     concurrency: int | None = None,
@@ -577,11 +573,11 @@ def scatter(
     return_errors: Literal[False] = False,
     in_thread: bool | None = None,
     retry: RetryPolicy | None = None,
-) -> AbstractAsyncContextManager[ScatterResults[_T, _R]]: ...
+) -> AbstractAsyncContextManager[ScatterResults[T, R]]: ...
 @overload
-def scatter(
-    method: Callable[[_T], Coroutine[Any, Any, _R]],
-    items: Iterable[_T] | AsyncIterable[_T],
+def scatter[T, R](
+    method: Callable[[T], Coroutine[Any, Any, R]],
+    items: Iterable[T] | AsyncIterable[T],
     *,
     where: str | Selector = "",
     concurrency: int | None = None,
@@ -589,10 +585,10 @@ def scatter(
     return_errors: Literal[True],
     in_thread: bool | None = None,
     retry: RetryPolicy | None = None,
-) -> AbstractAsyncContextManager[ScatterResults[_T, _R | RpcNetError]]: ...
-def scatter(
-    method: Callable[[_T], Coroutine[Any, Any, _R]],
-    items: Iterable[_T] | AsyncIterable[_T],
+) -> AbstractAsyncContextManager[ScatterResults[T, R | RpcNetError]]: ...
+def scatter[T, R](
+    method: Callable[[T], Coroutine[Any, Any, R]],
+    items: Iterable[T] | AsyncIterable[T],
     *,
     where: str | Selector = "",
     concurrency: int | None = None,
@@ -600,7 +596,7 @@ def scatter(
     return_errors: bool = False,
     in_thread: bool | None = None,
     retry: RetryPolicy | None = None,
-) -> AbstractAsyncContextManager[ScatterResults[_T, Any]]:
+) -> AbstractAsyncContextManager[ScatterResults[T, Any]]:
     """Call a method or a function for each of many items, on many workers, and iterate over the results.
 
     ``async with rpcnet.scatter(node.stub(Hashing).digest, chunks) as digests: async for digest in digests: ...``. Items

@@ -47,7 +47,7 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Sized
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import attrs
 
@@ -61,7 +61,6 @@ from rpcnet.errors import RpcNetError
 
 from .farm import Farm, Supply
 
-_T = TypeVar("_T")
 MIN_WINDOW = 64
 MAX_WINDOW = 65_536
 """The range of the default window, which is twice the slots: a call is already waiting whenever a slot becomes free."""
@@ -380,7 +379,7 @@ def _with_position(error: Exception, record: ItemRecord) -> Exception:
     return error
 
 
-class LatestResult(Generic[_T]):
+class LatestResult[T]:
     """A base of the iterators over a ``scatter``: their length, and the item and the worker of the latest result."""
 
     _window: ScatterWindow
@@ -396,13 +395,13 @@ class LatestResult(Generic[_T]):
         return True
 
     @property
-    def item(self) -> _T:
+    def item(self) -> T:
         """The item of the latest result.
 
         Raises:
             RuntimeError: no result has been read yet.
         """
-        item: _T = self._latest().item
+        item: T = self._latest().item
         return item
 
     @property

@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from itertools import takewhile
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 import attrs
 
@@ -29,7 +29,6 @@ from .load_estimator import NO_LOADS, Loads
 if TYPE_CHECKING:
     from random import Random as Rng
 
-_V = TypeVar("_V")
 
 _MAX_SETS = 256
 """How many sets of candidates a strategy remembers; the oldest is dropped first."""
@@ -93,7 +92,7 @@ class WorkerView:
         return self.rtt_of(node_id)
 
 
-class ByCandidates(Generic[_V]):
+class ByCandidates[V]:
     """A cache of what a strategy computes for each set of candidates.
 
     The node's registry of workers returns the same tuple of candidates again and again, so a tuple is first looked up
@@ -105,23 +104,23 @@ class ByCandidates(Generic[_V]):
         most: how many sets are cached.
     """
 
-    def __init__(self, make: Callable[[tuple[NodeInfo, ...]], _V], most: int = _MAX_SETS) -> None:
+    def __init__(self, make: Callable[[tuple[NodeInfo, ...]], V], most: int = _MAX_SETS) -> None:
         self._make = make
         # `_tuples` is keyed by the id of a tuple, and `_sets` by the ids of its nodes. Each entry is (nodes, value).
         # Holding the tuple keeps its id, and the ids of its nodes, from being reused for other objects.
-        self._tuples: BoundedDict[int, tuple[tuple[NodeInfo, ...], _V]] = BoundedDict(most)
-        self._sets: BoundedDict[tuple[int, ...], tuple[tuple[NodeInfo, ...], _V]] = BoundedDict(most)
+        self._tuples: BoundedDict[int, tuple[tuple[NodeInfo, ...], V]] = BoundedDict(most)
+        self._sets: BoundedDict[tuple[int, ...], tuple[tuple[NodeInfo, ...], V]] = BoundedDict(most)
 
     def __len__(self) -> int:
         """Return how many sets are cached."""
         return len(self._sets)
 
-    def of(self, nodes: tuple[NodeInfo, ...]) -> _V:
+    def of(self, nodes: tuple[NodeInfo, ...]) -> V:
         """Return the value for a set of candidates."""
         known = self._tuples.get(id(nodes))
         return known[1] if known is not None else self._find(nodes)
 
-    def _find(self, nodes: tuple[NodeInfo, ...]) -> _V:
+    def _find(self, nodes: tuple[NodeInfo, ...]) -> V:
         """Return the value for a tuple that has not been seen, and compute it if its set of nodes is new too."""
         members = tuple([id(node) for node in nodes])
         known = self._sets.get(members)

@@ -55,7 +55,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from math import inf
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from rpcnet._core.calls.durations import Durations
 from rpcnet._util.bounded_dict import BoundedDict
@@ -64,7 +64,6 @@ from .ejections import MAX_PAUSE
 from .place_record import BAD_INPUTS_FOR_TRUST, FEW_FAILURES, FailureRun, Finding, PlaceRecord, State
 from .retry_choice import RetryChoice
 
-K = TypeVar("K", bound=Hashable)
 _JITTER = 0.05
 """Seconds that the network and the event loops may add to a failure. A pause that would be shorter is skipped."""
 _PAUSE_PER_JOB = 0.2
@@ -82,14 +81,14 @@ working place sooner, but feed more jobs to broken places."""
 _MAX_PLACES = 4096
 
 
-class Failure(NamedTuple, Generic[K]):
+class Failure[K: Hashable](NamedTuple):
     """An earlier attempt of a job: where it failed, and when it began."""
 
     place: K
     begun: float
 
 
-class Places(Generic[K]):
+class Places[K: Hashable]:
     """Judges the places that run the jobs of one method. ``K`` is the type of the key that names a place.
 
     The code that hands out the jobs reports the outcome of each job, then calls :meth:`review`, and reads

@@ -12,7 +12,6 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping
-from typing import Generic, TypeVar
 
 import attrs
 
@@ -28,8 +27,6 @@ OTHER = "other"
 
 _OTHER = object()  # The key of the counters for ``OTHER``; it cannot collide with a real method.
 _N_STATUSES = max(Status) + 1
-
-K = TypeVar("K", bound=Hashable)
 
 
 @attrs.frozen
@@ -76,7 +73,7 @@ class _Method:
         )
 
 
-class CallMeter(Generic[K]):
+class CallMeter[K: Hashable]:
     """Counts calls by method.
 
     Args:

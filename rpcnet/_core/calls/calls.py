@@ -15,14 +15,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import chain, repeat
-from typing import TypeVar
 
 from rpcnet.errors import ProtocolError, ResourceExhausted, StatusError, Unavailable
 
 from .bodies import decode_error
 from .framing import Frame, FrameKind
 
-T = TypeVar("T")
 _MAX_ID = 0xFFFF_FFFF
 RETURNED = 2
 """In the header field ``b`` of an ERROR frame: the node has no free slot, and returns the call to its caller."""
@@ -57,7 +55,7 @@ def status_error_of(frame: Frame) -> StatusError:
     return decode_error(frame.a, frame.body, never_ran=frame.b == 1)
 
 
-class OutgoingCalls(dict[int, T | None]):
+class OutgoingCalls[T](dict[int, T | None]):
     """The calls that one side has in flight on a connection, by number; ``T`` is the type of the waiting callers.
 
     A cancelled call has None instead of a caller, and counts as in flight until its handler has ended.
@@ -98,7 +96,7 @@ class OutgoingCalls(dict[int, T | None]):
                 yield waiter
 
 
-class IncomingCalls(dict[int, T]):
+class IncomingCalls[T](dict[int, T]):
     """The calls of one peer that were accepted and not answered yet; ``T`` is the type of the running handlers.
 
     Args:

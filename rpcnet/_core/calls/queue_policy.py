@@ -35,7 +35,7 @@ import heapq
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from .durations import Cost, Durations
 
@@ -68,9 +68,6 @@ class WaitingCall(Protocol):
     deadline: float
     waits_since: float | None
     """When it entered the queue; None for just now."""
-
-
-C = TypeVar("C", bound=WaitingCall)
 
 
 class QueuePolicy:
@@ -156,7 +153,9 @@ class QueuePolicy:
             self._idle = max(self._idle + unused * (now - self._counted_at), 0.0)
         self._counted_at = now
 
-    def review(self, waiting: Collection[C], running: Iterable[tuple[int, float]], now: float) -> dict[C, float]:
+    def review[C: WaitingCall](
+        self, waiting: Collection[C], running: Iterable[tuple[int, float]], now: float
+    ) -> dict[C, float]:
         """Return the calls to refuse, each with the seconds that it would still have to wait.
 
         Args:

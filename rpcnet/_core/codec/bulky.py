@@ -27,11 +27,8 @@ import mmap
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
-from typing import TypeVar
 
 from .typed_arrays import LongBody, Parts, ReceivedParts, heads
-
-T = TypeVar("T")
 
 BULKY_BYTES = 256 << 10
 """A shorter message is decoded in the event loop, unless it has the JSON of protobuf messages."""
@@ -95,7 +92,7 @@ def checkpoint() -> None:
         raise MemoryError from None
 
 
-def paced(values: Iterable[T]) -> Iterator[T]:
+def paced[T](values: Iterable[T]) -> Iterator[T]:
     """Yield values, so that other threads can run in between, with regular checkpoints."""
     iterator = iter(values)
     while part := list(itertools.islice(iterator, _PACE)):

@@ -245,7 +245,7 @@ def _finisher(members: _Members, rebuilder: Rebuilder) -> _Finish:
     def finish(value: Any, content: dict[str, Any], packed: dict[str, Any]) -> None:
         try:
             attempt(value, content, packed, exclude_unset=True)
-        except (Mismatch, ValueError):
+        except Mismatch, ValueError:
             # The first attempt has left out the unset fields of inner models. But such a field may be needed: it may be
             # the tag of a union, or come from a factory that would give the receiver another value.
             attempt(value, content, packed, exclude_unset=False)
@@ -331,7 +331,7 @@ def _guarded(cls: type, function: Callable[..., Any], *arguments: Any) -> Any:
     """Call a function that may run code of the class, and turn the errors of that code into a ``Mismatch``."""
     try:
         return function(*arguments)
-    except (Bulky, TooLarge):  # These come from the codec itself: the value needs a thread, or exceeds the limit.
+    except Bulky, TooLarge:  # These come from the codec itself: the value needs a thread, or exceeds the limit.
         raise
     except Exception as error:  # noqa: BLE001 - code of the application
         raise _refusal(cls, error) from None

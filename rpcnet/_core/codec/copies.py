@@ -343,7 +343,7 @@ def _are_equal(first: Any, second: Any) -> bool:
         if type(first) is type(second) and _has_no_value(first):
             return difference(_state(first), _state(second)) is None
         return bool(first == second or (first != first and second != second))  # noqa: PLR0124 - NaN
-    except (ValueError, ArithmeticError):  # an array that cannot be sent, or a signalling NaN
+    except ValueError, ArithmeticError:  # an array that cannot be sent, or a signalling NaN
         return False
 
 

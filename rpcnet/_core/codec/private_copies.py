@@ -51,7 +51,7 @@ def _copy_or_keep(copy_of: Callable[[Any], Any], value: Any) -> Any:
     """Return ``copy_of(value)``, or the value itself if it cannot be copied."""
     try:
         return copy_of(value)
-    except (Bulky, _LongBuffer):  # These are not failures: they tell the outermost caller to copy in another way.
+    except Bulky, _LongBuffer:  # These are not failures: they tell the outermost caller to copy in another way.
         raise
     except Exception:  # noqa: BLE001 - the value nests too deep, or its class refuses
         return value

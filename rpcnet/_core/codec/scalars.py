@@ -145,7 +145,7 @@ def _message_advice(kind: type) -> str:
 def _is_buffer(value: Any) -> bool:
     try:
         memoryview(value)
-    except (TypeError, ValueError, BufferError):  # ValueError for arrays of dates
+    except TypeError, ValueError, BufferError:  # ValueError for arrays of dates
         return False
     return True
 
@@ -323,7 +323,7 @@ def _leaf(kind: type, name: str, wire: type, pack: Pack, read: Callable[[Any], A
                 raise Mismatch.of(name, value)
             # The sender had a datetime with a named zone. Only a datetime keeps the zone; other classes read the text.
             return read_zoned(value, value.zone) if kind is dt.datetime else read(str(value))
-        except (ValueError, ArithmeticError):
+        except ValueError, ArithmeticError:
             raise Mismatch(f"expected {name}, got another {wire.__name__}") from None
 
     return Conversion(frozenset(), checked_pack, unpack)

@@ -389,7 +389,7 @@ class ArgumentsCodec(ValueCodec):
             raise self._memory_error("arguments", error) or self.invalid(name + _problem(error, "converted")) from None
         except RecursionError:
             raise self.invalid(f"{name}: {CYCLE}") from None
-        except (Bulky, TooLarge):
+        except Bulky, TooLarge:
             raise  # These concern the whole message, and `encode` handles them.
         except Exception as error:  # noqa: BLE001 - code of the application can raise anything
             raise self.invalid(name + _problem(error, "converted")) from None

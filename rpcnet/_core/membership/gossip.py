@@ -24,7 +24,7 @@ from __future__ import annotations
 import math
 from collections.abc import Container, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from rpcnet._util.bounded_dict import BoundedDict
 
@@ -34,8 +34,6 @@ from .message_reader import AGE_BYTES
 if TYPE_CHECKING:
     import random
 
-K = TypeVar("K")
-V = TypeVar("V")
 
 DEATH_FACTOR = 2
 """Factor by which failures and departures are sent more often."""
@@ -120,7 +118,7 @@ class GossipRounds:
         self._expected = self.at if has_news else math.inf
 
 
-class TransmitQueue(Generic[K, V]):
+class TransmitQueue[K, V]:
     """Entries by how often they were sent, the least sent first, and among these the older before the newer."""
 
     def __init__(self) -> None:

@@ -30,7 +30,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import filterfalse
 from operator import attrgetter
 from types import MappingProxyType
-from typing import Generic, TypeVar
 
 import attrs
 import msgspec
@@ -55,7 +54,6 @@ from .members import NO_VITALS, MemberRecord, Vitals, merge
 from .message_codec import quantize
 from .messages import Accusation
 
-T = TypeVar("T", MemberRecord, NodeInfo)
 _ID = attrgetter("id")
 _MAX_KEPT_ACCUSERS = 64
 _NOBODY: Mapping[str, Accusation] = MappingProxyType({})
@@ -126,7 +124,7 @@ class Member(msgspec.Struct, eq=False):
         return self.record.address if self.source is None or now >= self.refused_until else self.source
 
 
-class _SortedById(Generic[T]):
+class _SortedById[T: (MemberRecord, NodeInfo)]:
     """A list with one entry per node, sorted by id, of which readers get an immutable copy.
 
     The copy is only made when a reader asks for it, so many changes in a row cost one copy.

@@ -48,7 +48,7 @@ import math
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from itertools import islice
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -97,10 +97,6 @@ class Caller(Protocol):
     """The latest large result of each method."""
     distance: Distance
     """The round-trip time without queues and stalls."""
-
-
-C = TypeVar("C")  # A call.
-P = TypeVar("P", bound=Caller)
 
 
 class Capacity(NamedTuple):
@@ -210,7 +206,7 @@ class _Held(NamedTuple):
         return self.returns_at != math.inf
 
 
-class _Waiter(msgspec.Struct, Generic[P], eq=False):
+class _Waiter[P: Caller](msgspec.Struct, eq=False):
     """A caller that has a demand for one method, or open offers."""
 
     caller: P
@@ -238,7 +234,7 @@ class _Waiter(msgspec.Struct, Generic[P], eq=False):
         return self.offers.popleft() if self.offers and not is_tentative else None
 
 
-class Actions(msgspec.Struct, Generic[C, P], frozen=True):
+class Actions[C, P: Caller](msgspec.Struct, frozen=True):
     """What the node has to do as the result of a decision."""
 
     start: list[C] = msgspec.field(default_factory=list)
@@ -256,7 +252,7 @@ def _horizon(caller: Caller) -> float:
     return min(max(2 * caller.round_trip, _MIN_HORIZON), _MAX_HORIZON)
 
 
-class SlotScheduler(Generic[C, P]):
+class SlotScheduler[C, P: Caller]:
     """Assigns the slots of one method, or of several methods that share their slots.
 
     The owner (``slot_keeper.py``) reports every arrival and demand with an ``on_...`` method, and calls :meth:`advance`

@@ -546,7 +546,7 @@ def _default(conversions: Conversions, annotation: Any, default: Any) -> Any:
         return None  # This shortcut saves compiling the conversions of the other members.
     try:
         packed = conversions.of(annotation).pack(default)
-    except (Mismatch, RecursionError):
+    except Mismatch, RecursionError:
         return ABSENT
     # The round trip through JSON replaces subclasses of builtins by the builtins.
     return json.loads(json.dumps(packed)) if _is_json(packed) else ABSENT

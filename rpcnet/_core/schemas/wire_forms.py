@@ -100,7 +100,7 @@ class Side(msgspec.Struct, frozen=True, eq=False):
             return True
         try:
             parse(value)
-        except (ValueError, ArithmeticError):
+        except ValueError, ArithmeticError:
             return False
         return True
 

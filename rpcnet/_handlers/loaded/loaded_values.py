@@ -157,7 +157,7 @@ class ValueCache:
     # --- using a value
 
     @contextmanager
-    def use(self, key: Hashable, start: Callable[[], Any]) -> Generator[Any, None, None]:
+    def use(self, key: Hashable, start: Callable[[], Any]) -> Generator[Any]:
         """Use the value of a key in a thread. ``start`` calls the loading method, if the value is not cached."""
         use = self._claim(key, start)
         try:
@@ -169,7 +169,7 @@ class ValueCache:
             self._release(use)
 
     @asynccontextmanager
-    async def use_async(self, key: Hashable, start: Callable[[], Any]) -> AsyncGenerator[Any, None]:
+    async def use_async(self, key: Hashable, start: Callable[[], Any]) -> AsyncGenerator[Any]:
         """Use a value in a task of Trio or asyncio."""
         check_thread(self._owner.thread)
         use = self._claim(key, start)
@@ -657,7 +657,7 @@ class LoadedValues:
             self.on_change()
 
     @asynccontextmanager
-    async def running(self) -> AsyncGenerator[None, None]:
+    async def running(self) -> AsyncGenerator[None]:
         """Keep values for the duration of a block, and close the last ones at its end."""
         self.token = trio.lowlevel.current_trio_token()
         self.thread = threading.get_ident()
@@ -703,7 +703,7 @@ class LoadedValues:
                 entry.scope.cancel("the node stops")
 
     @asynccontextmanager
-    async def closing_unused(self) -> AsyncGenerator[None, None]:
+    async def closing_unused(self) -> AsyncGenerator[None]:
         """At the end of a block, stop loading, and wait until the values that are not in use are closed."""
         try:
             yield

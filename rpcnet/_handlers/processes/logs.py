@@ -11,7 +11,7 @@ import builtins
 import contextlib
 from collections.abc import Generator
 from types import FunctionType, TracebackType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 
 class _Error(NamedTuple):
@@ -51,7 +51,7 @@ class _Error(NamedTuple):
 
     def _instance(self) -> BaseException:
         """Create the exception, with its real class if that is built in, and otherwise with a made-up class."""
-        base = getattr(builtins, self.base)
+        base: type[BaseException] = getattr(builtins, self.base)
         text = self.text
         is_group = issubclass(base, BaseExceptionGroup)
         arguments = self.arguments
@@ -66,7 +66,7 @@ class _Error(NamedTuple):
         # Make up a class with the same name and text. A group cannot be empty, so such a group gets another base.
         names = {"__module__": self.module, "__qualname__": self.name, "__str__": lambda _: text}
         bases = (Exception if is_group and not self.members else base,)
-        kind: Any = type(self.name.rpartition(".")[2], bases, names)
+        kind: type[BaseException] = type(self.name.rpartition(".")[2], bases, names)
         error = kind.__new__(kind, *arguments)  # skips `__init__`, which might reject these arguments
         return error
 

@@ -24,7 +24,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._handlers.capture import Capture, Captured, Encoding
@@ -41,10 +41,8 @@ from rpcnet.service import MethodDefinition, Shape
 
 from .limiter import ThreadLimiter
 
-T = TypeVar("T")
 
-
-def _calling(capture: Capture[T], around: Around | None) -> Callable[..., Captured[T]]:
+def _calling[T](capture: Capture[T], around: Around | None) -> Callable[..., Captured[T]]:
     """Return what the thread runs: ``called(function, call, arguments)`` calls a function and captures its outcome."""
     return capture.called if around is None else partial(capture.called_inside, around)
 
@@ -62,7 +60,7 @@ def offloading(
 # 1. An error of the handler. The thread has already captured it into `failures`.
 # 2. An error of sending, which `run_with_streams` captures.
 # 3. Trio's `RuntimeError`, if no thread could be started. The handler has then neither started nor failed.
-def in_thread(
+def in_thread[T](
     codec: MethodCodec,
     function: Callable[..., Any],
     capture: Capture[T],
@@ -123,7 +121,7 @@ def in_thread(
     return invoke
 
 
-def _add_failure(failures: list[Captured[T]], capture: Capture[T], error: Exception) -> None:
+def _add_failure[T](failures: list[Captured[T]], capture: Capture[T], error: Exception) -> None:
     """Capture an error of a streaming handler, in its thread, and append it to ``failures``."""
     failures.append(capture.error(error))
 

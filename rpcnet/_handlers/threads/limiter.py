@@ -45,7 +45,6 @@ from collections import OrderedDict, defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence, Sized
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
-from typing import TypeVar
 
 import attrs
 import trio
@@ -75,7 +74,6 @@ from rpcnet.errors import ResourceExhausted
 from .handler_threads import MAX_SHORT_JOBS, HandlerThreads, Job
 
 log = logging.getLogger("rpcnet.rpc")
-T = TypeVar("T")
 _LEAST_WAIT = 0.01
 """Seconds. A waiting call halves the time between its reviews as its deadline comes closer, but not below this."""
 _MAX_ASIDE = 1000
@@ -325,7 +323,7 @@ class ThreadLimiter:
         """Return where a stream gets the thread that :meth:`acquire` has granted."""
         return self.homes.get(call.number, self.capacity)
 
-    async def run(self, call: IncomingCall, function: Callable[..., T], arguments: Sequence[object]) -> T:
+    async def run[T](self, call: IncomingCall, function: Callable[..., T], arguments: Sequence[object]) -> T:
         """Call a function in the thread that :meth:`acquire` has granted; see ``run_in_thread``."""
         if not uses_trio_threads():
             return await run_in_thread(function, *arguments, limiter=self.capacity)

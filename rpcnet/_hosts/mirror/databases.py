@@ -98,6 +98,6 @@ def _is_locked(path: str, offset: int, length: int) -> bool:
         file.seek(offset)
         try:
             os.lockf(file.fileno(), os.F_TEST, length)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return True
     return False

@@ -34,14 +34,12 @@ import operator
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from types import UnionType
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias
 
 from .decisions import Base, Origin
 from .failures import Failure
 from .link import Link
 from .stamps import Stamp
-
-_M = TypeVar("_M")
 
 
 class Greeting(NamedTuple):
@@ -274,10 +272,10 @@ def read_request(link: Link) -> Request:
     return request
 
 
-def read_message(link: Link, kind: type[_M]) -> _M:
+def read_message[M](link: Link, kind: type[M]) -> M:
     """Wait for a message of an agent. Raise ``ValueError`` if it cannot be converted to the given kind."""
     try:
-        message: _M = _decoder(typing.cast("Any", kind))(link.read_value())
+        message: M = _decoder(typing.cast("Any", kind))(link.read_value())
     except (TypeError, ValueError, AttributeError) as error:
         raise ValueError(f"a host has sent an invalid {kind.__name__}: {error}") from None
     return message

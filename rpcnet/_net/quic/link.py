@@ -31,7 +31,7 @@ The rules for a link:
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 import attrs
 import msgspec
@@ -59,7 +59,6 @@ DialKey = tuple[str, int, str | None]
 _WINDOW_BYTES = 8 << 20  # The least flow-control window of a connection.
 _CLOCK_STEP = 60.0
 """If the clock is set back by more than this many seconds, this side issues itself a new certificate."""
-C_co = TypeVar("C_co", covariant=True)  # The type of an engine's settings.
 
 
 class StreamsExhausted(RpcNetError):
@@ -427,7 +426,7 @@ class QuicLink(_LinkState):
             self._wants_flush(self)
 
 
-class Configure(Protocol[C_co]):
+class Configure[C](Protocol):
     """Makes an engine's settings for new connections."""
 
     def __call__(
@@ -438,7 +437,7 @@ class Configure(Protocol[C_co]):
         max_datagram_bytes: int,
         window_bytes: int,
         idle_timeout: float,
-    ) -> C_co:
+    ) -> C:
         """Return the settings.
 
         Args:
@@ -466,7 +465,7 @@ class _Process(msgspec.Struct, frozen=True):
     """Holds the value of :meth:`QuicLink.remember` for this process."""
 
 
-class EndpointIdentity(Generic[C_co]):
+class EndpointIdentity[C]:
     """The credentials and tickets of one endpoint, and the verification of its peers.
 
     The rules of this class:
@@ -504,7 +503,7 @@ class EndpointIdentity(Generic[C_co]):
         *,
         clock: Callable[[], float],
         wall_clock: Callable[[], float],
-        configure: Configure[C_co],
+        configure: Configure[C],
     ) -> None:
         security.check_name(name)
         self.security = security
@@ -518,7 +517,7 @@ class EndpointIdentity(Generic[C_co]):
         self._config = config
         self._clock = clock
         self._configure = configure
-        self._configurations: dict[tuple[bool, int], C_co] = {}
+        self._configurations: dict[tuple[bool, int], C] = {}
         """The engine's settings with the current credentials, by ``(is_client, max_datagram_bytes)``."""
         self._obtained: TicketStore[DialKey] = TicketStore(config.max_tickets)
         """The tickets that servers have given to this endpoint."""
@@ -527,7 +526,7 @@ class EndpointIdentity(Generic[C_co]):
         self._processes: BoundedDict[tuple[bytes, ...], _Process] = BoundedDict(config.max_tickets)
         """The peers that were verified recently, by their chain of certificates."""
 
-    def configuration(self, *, is_client: bool, max_datagram_bytes: int) -> C_co:
+    def configuration(self, *, is_client: bool, max_datagram_bytes: int) -> C:
         """Return the engine's settings for a new connection.
 
         Args:

@@ -52,7 +52,7 @@ def refusal(data: bytes, reason: str) -> bytes | None:
         _read(stream, _read_varint(stream))  # the token
         rest = _read(stream, _read_varint(stream))
         _Keys(destination, b"client in").open(data[: stream.tell() - len(rest)], rest)
-    except (ValueError, InvalidTag):
+    except ValueError, InvalidTag:
         return None
 
     # Build the answer. It goes to the client's source id, and comes from a random id.

@@ -18,14 +18,11 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Hashable
-from typing import Generic, TypeVar
 
 import attrs
 import msgspec
 
 from .connection import SessionTicket
-
-K = TypeVar("K", bound=Hashable)
 
 
 @attrs.frozen
@@ -59,7 +56,7 @@ class Ticket:
     """The value that the owner stored on the connection that the ticket came from."""
 
 
-class TicketStore(Generic[K]):
+class TicketStore[K: Hashable]:
     """A bounded store of tickets. A client's key is the address and name of a server; a server's is the ticket's name.
 
     Args:

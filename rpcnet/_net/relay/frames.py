@@ -104,7 +104,7 @@ def decode_members(data: bytes) -> list[str]:
         addresses = data.decode().split()[:MAX_LISTED]
         for address in addresses:
             check_setting("member", address, is_dialled=True)
-    except (UnicodeError, ConfigError):
+    except UnicodeError, ConfigError:
         raise TunnelError("it has sent an invalid address") from None
     return addresses
 

@@ -38,7 +38,6 @@ import re
 import time
 from collections import Counter
 from http import HTTPStatus
-from typing import TypeVar
 
 import attrs
 import trio
@@ -70,7 +69,6 @@ from .marks import bind_marked
 from .members import VerifiedMembers
 from .tunnel import Tunnel
 
-T = TypeVar("T")
 log = logging.getLogger("rpcnet.relay")
 _PROBE = re.compile(rb"(GET|HEAD) \S*/(livez|readyz)[ ?]")
 """Matches the request of a health check."""
@@ -333,7 +331,7 @@ class _Forwarder:
             }
         raise TunnelError(f"it was silent for {_MAX_SILENT_CHECKS * _CHECK_INTERVAL:g} s")
 
-    def _within_rate(self, direction: str, datagrams: list[tuple[bytes, T]]) -> list[tuple[bytes, T]]:
+    def _within_rate[T](self, direction: str, datagrams: list[tuple[bytes, T]]) -> list[tuple[bytes, T]]:
         """Return as many of the first datagrams as the client's rate limit allows, and count the rest as dropped."""
         now = trio.current_time()
         rate = self._relay.limits.max_bytes_per_second

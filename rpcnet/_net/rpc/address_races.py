@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 import trio
@@ -51,9 +51,6 @@ class Handshake(Protocol):
     def abandon(self, why: str) -> None: ...
 
 
-H = TypeVar("H", bound=Handshake)
-
-
 class _Race(msgspec.Struct, eq=False):
     """The further addresses of one dial."""
 
@@ -64,7 +61,7 @@ class _Race(msgspec.Struct, eq=False):
     rivals: list[Handshake] = msgspec.field(default_factory=list)
 
 
-class AddressRaces(Generic[H]):
+class AddressRaces[H: Handshake]:
     """The dials of one port that have further addresses to try; serve them with :meth:`run`.
 
     Args:

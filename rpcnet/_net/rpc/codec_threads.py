@@ -19,16 +19,13 @@ import functools
 import gc
 import sys
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
 from rpcnet._core.codec.bulky import BULKY_BYTES, Bulky, is_abandoned, is_bulky
 from rpcnet._core.codec.snapshots import Snapshot
 from rpcnet._util.concurrency.threads import run_without_cycles
-
-T = TypeVar("T")
-V = TypeVar("V")
 
 _LONG_BYTES = 8 << 20
 """A message above this size is *long*: it is decoded by a separate thread, without full garbage collections."""
@@ -50,12 +47,12 @@ async def encoded(encode: Callable[..., bytes], *values: Any) -> bytes:
         return await encode_in_thread(encode, *values)
 
 
-async def encode_in_thread(encode: Callable[..., T], *values: Any) -> T:
+async def encode_in_thread[T](encode: Callable[..., T], *values: Any) -> T:
     """Encode bulky values. A checkpoint."""
     return await prepare_encoding(encode, *values)()
 
 
-def prepare_encoding(encode: Callable[..., T], *values: Any) -> Callable[[], Coroutine[Any, Any, T]]:
+def prepare_encoding[T](encode: Callable[..., T], *values: Any) -> Callable[[], Coroutine[Any, Any, T]]:
     """Take a snapshot of bulky values now, and return a function with which a Trio task encodes them later."""
     snapshot = _without_full_collections(Snapshot, values)
 
@@ -65,12 +62,12 @@ def prepare_encoding(encode: Callable[..., T], *values: Any) -> Callable[[], Cor
     return functools.partial(_run, "encode", encode_copy)
 
 
-async def decoded(decode: Callable[[bytes], T], body: bytes) -> T:
+async def decoded[T](decode: Callable[[bytes], T], body: bytes) -> T:
     """Decode a message, in a thread if it is bulky. A checkpoint only then."""
     return await decode_in_thread(decode, body) if is_bulky(body) else decode(body)
 
 
-async def decode_in_thread(decode: Callable[[bytes], T], body: bytes) -> T:
+async def decode_in_thread[T](decode: Callable[[bytes], T], body: bytes) -> T:
     """Decode a bulky message. A checkpoint."""
     if len(body) > _LONG_BYTES:
         return await _run("decode long", functools.partial(_with_few_collections, decode, body))
@@ -79,7 +76,7 @@ async def decode_in_thread(decode: Callable[[bytes], T], body: bytes) -> T:
     return await _run("decode", functools.partial(decode, body))
 
 
-def _with_few_collections(create: Callable[[V], T], source: V) -> T:
+def _with_few_collections[V, T](create: Callable[[V], T], source: V) -> T:
     """Create many objects. A full collection only runs first if memory has doubled, to make up for the skipped ones."""
 
     def collect_and_create(source: V) -> T:
@@ -89,7 +86,7 @@ def _with_few_collections(create: Callable[[V], T], source: V) -> T:
     return _without_full_collections(collect_and_create, source)
 
 
-def _without_full_collections(create: Callable[[V], T], source: V) -> T:
+def _without_full_collections[V, T](create: Callable[[V], T], source: V) -> T:
     """Create many objects while the garbage collector looks only at young objects.
 
     A full collection would otherwise visit all objects whenever their number has grown by a quarter. It stops every
@@ -137,7 +134,7 @@ def _forget_missed_collections() -> None:
         gc.unfreeze()
 
 
-async def _run(purpose: str, convert: Callable[[], T]) -> T:
+async def _run[T](purpose: str, convert: Callable[[], T]) -> T:
     """Run ``convert`` in a thread, after earlier conversions with the same purpose have ended."""
     limiters = _limiters.get({})
     _limiters.set(limiters)

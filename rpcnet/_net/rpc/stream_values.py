@@ -30,7 +30,7 @@ from collections.abc import (
 )
 from contextlib import asynccontextmanager
 from threading import get_ident
-from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, NamedTuple, Protocol, Self
 
 import trio
 from outcome import Outcome, acapture
@@ -47,8 +47,6 @@ from rpcnet.files import FileBlocks, blocks_of, opened_file
 
 from .call_stream import FLUSH_INTERVAL, CallStream
 from .codec_threads import decode_in_thread, encode_in_thread
-
-T = TypeVar("T")
 
 CHUNK = 64
 """Values that may be read or written between two checkpoints."""
@@ -70,7 +68,7 @@ class Encode(Protocol):
         """Return the bytes; raise ``Bulky`` if that takes long and ``may_block`` is False."""
 
 
-class ReceivedValues(Generic[T]):
+class ReceivedValues[T]:
     """The values that arrive on a stream, as an async iterator.
 
     Each ``__anext__`` takes one of two paths::
@@ -241,7 +239,7 @@ class ReceivedValues(Generic[T]):
         return self._decoded.pop().unwrap()
 
 
-async def send_values(stream: CallStream, values: AsyncIterable[T] | Iterable[T], encode: Encode) -> None:
+async def send_values[T](stream: CallStream, values: AsyncIterable[T] | Iterable[T], encode: Encode) -> None:
     """Send values until the other side accepts no more, and close their iterator.
 
     A checkpoint at least every 64 values.
@@ -266,7 +264,7 @@ async def send_values(stream: CallStream, values: AsyncIterable[T] | Iterable[T]
             await _send_all(stream, bodies, _unchanged)
 
 
-async def send_from_thread(
+async def send_from_thread[T](
     stream: CallStream,
     start: Callable[[Portal], object],
     encode: Callable[[T], bytes],
@@ -289,7 +287,7 @@ async def send_from_thread(
         await _send_all(stream, bodies, _unchanged)
 
 
-async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode) -> None:
+async def _send_all[T](stream: CallStream, values: AsyncIterable[T], encode: Encode) -> None:
     """Encode and send values until they end or the other side accepts no more, and close their iterator."""
     left = CHUNK  # How many more values may be sent before the next checkpoint.
     clock = trio.lowlevel.current_clock().current_time
@@ -338,7 +336,7 @@ class _Converted(NamedTuple):
     outcome: Any
 
 
-def converting_at_source(
+def converting_at_source[T](
     values: object, convert: Callable[..., T], take: Callable[[T], bool] = lambda _: False
 ) -> Callable[..., T]:
     """Arrange that the values of an iterable are converted as soon as they are yielded, if another task yields them.
@@ -385,7 +383,7 @@ def converting_at_source(
     return finish
 
 
-async def each_of(values: Iterable[T]) -> AsyncGenerator[T, None]:
+async def each_of[T](values: Iterable[T]) -> AsyncGenerator[T]:
     """Yield the elements of an iterable that does not block."""
     for value in values:
         yield value
@@ -396,7 +394,7 @@ def _unchanged(body: bytes, /, *, may_block: bool = True) -> bytes:  # noqa: ARG
 
 
 @asynccontextmanager
-async def iterating(values: AsyncIterable[T]) -> AsyncGenerator[AsyncIterator[T], None]:
+async def iterating[T](values: AsyncIterable[T]) -> AsyncGenerator[AsyncIterator[T]]:
     """Iterate over values of the application, and close their iterator however the block ends."""
     iterator = values.__aiter__()
     failures: list[BaseException] = []

@@ -114,7 +114,7 @@ def _check_strength(certificate: x509.Certificate, what: str) -> None:
     try:
         flaw = key_flaw(certificate.public_key())
         hashed = certificate.signature_hash_algorithm
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         flaw = key_flaw(None)
         hashed = None
     if flaw is not None:

@@ -24,7 +24,7 @@ import logging
 import os
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 from cryptography import x509
@@ -61,12 +61,11 @@ _MAX_WARN_SECONDS = 30 * _DAY
 
 log = logging.getLogger("rpcnet.security")
 
-T = TypeVar("T")
 Stamp = tuple[tuple[int, int, int] | None, ...]
 """The modification time, size and inode of each of some files, or None for a missing file. Shows that they changed."""
 
 
-class _Watched(msgspec.Struct, Generic[T], eq=False):
+class _Watched[T](msgspec.Struct, eq=False):
     """A value that is read from some files, with the stamp that the files had just before they were read."""
 
     paths: tuple[Path, ...]
@@ -298,7 +297,7 @@ def read_key(path: Path) -> PrivateKey:
         raise SecurityError(f"{what}: {error.strerror or error}") from error
     except TypeError:
         raise SecurityError(f"{what}: must not be encrypted") from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise SecurityError(f"{what}: must hold a private key as PEM") from None
     flaw = key_flaw(key)
     if flaw is not None:

@@ -129,7 +129,7 @@ def identity_in(certificate: x509.Certificate, what: str) -> NodeIdentity:
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound as error:
         raise SecurityError(f"{what} lacks the extension {error.oid.dotted_string}{_NAMES[error.oid]}") from None
-    except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType:
         raise SecurityError(f"{what} has extensions that cannot be read") from None
     if not usage.digital_signature or usage.key_cert_sign:
         raise SecurityError(f"{what} has the wrong key usage: it must be for digital signatures, and not for issuing")

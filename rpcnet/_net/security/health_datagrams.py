@@ -106,7 +106,7 @@ def answer_health(datagram: bytes, secrets: Iterable[bytes], flags_of: Callable[
         cipher = _cipher(secret, salt)
         try:
             service = cipher.decrypt(_NO_NONCE, sealed, _QUESTION).decode()
-        except (InvalidTag, UnicodeDecodeError):
+        except InvalidTag, UnicodeDecodeError:
             continue
         nonce = os.urandom(_NONCE_BYTES)
         return _ANSWER + nonce + cipher.encrypt(nonce, bytes([flags_of(service)]), _ANSWER)

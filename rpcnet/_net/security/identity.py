@@ -446,7 +446,7 @@ class _SharedSecret(Security):
             raise SecurityError("the peer's certificate chain names another authority")
         try:
             _check_issuer(certificate, self._authority)
-        except (ValueError, TypeError, InvalidSignature):
+        except ValueError, TypeError, InvalidSignature:
             raise SecurityError(
                 f"the peer's certificate was not issued for cluster {self._cluster!r} with this secret"
             ) from None

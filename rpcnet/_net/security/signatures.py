@@ -52,7 +52,7 @@ def is_signed(certificate: bytes, scheme: int, message: bytes, signature: bytes)
             key.verify(signature, message, ec.ECDSA(digest))
         else:
             return False
-    except (InvalidSignature, UnsupportedAlgorithm, ValueError):
+    except InvalidSignature, UnsupportedAlgorithm, ValueError:
         return False
     return True
 

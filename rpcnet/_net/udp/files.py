@@ -20,19 +20,18 @@ import stat
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
 from rpcnet._util.system.file_system import sync_folder
 
-T = TypeVar("T")
 _MAX_THREADS = 4
 _readers: trio.lowlevel.RunVar[trio.CapacityLimiter] = trio.lowlevel.RunVar("rpcnet file readers")
 _writers: trio.lowlevel.RunVar[trio.CapacityLimiter] = trio.lowlevel.RunVar("rpcnet file writers")
 
 
-async def _in_thread(
+async def _in_thread[T](
     threads: trio.lowlevel.RunVar[trio.CapacityLimiter], function: Callable[..., T], *arguments: Any
 ) -> T:
     """Run a function in a thread, under the limiter in ``threads``, which is created on its first use in each run."""

@@ -154,7 +154,7 @@ class Lookups:
         """Runs the lookups; None outside of :meth:`in_background`."""
 
     @asynccontextmanager
-    async def in_background(self) -> AsyncGenerator[trio.Nursery, None]:
+    async def in_background(self) -> AsyncGenerator[trio.Nursery]:
         """Let lookups outlive their callers during a block, and yield their nursery."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery

@@ -31,7 +31,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
 from random import Random
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import attrs
 import trio
@@ -62,7 +62,6 @@ from .routes import max_payload_bytes, route_problem, scope_problem, source_towa
 from .segments import runs_of, send_run
 from .system_resolver import addresses_of_host
 
-T = TypeVar("T")
 _BUFFER_BYTES = 4 << 20
 _MIN_BUFFER_BYTES = 1 << 16
 # Constants of Linux that the socket module of Python 3.11 lacks; see socket(7), ip(7) and ipv6(7).
@@ -211,7 +210,7 @@ class UdpPort:
         self._user = user
         self._lent_traffic = user.traffic()
 
-    def read_lent(self, read: Callable[..., T], *args: float) -> T | None:
+    def read_lent[T](self, read: Callable[..., T], *args: float) -> T | None:
         """Call ``read(*args)``, which reads the socket, and return its result; None if nothing waits.
 
         ``read`` is the engine's function for a lent socket, and otherwise :meth:`_receive`. The socket stays readable
@@ -535,7 +534,7 @@ class RealEnvironment:
         """
         await replace_file(path, data)
 
-    async def run_in_thread(
+    async def run_in_thread[T](
         self, function: Callable[..., T], *args: Any, limiter: trio.CapacityLimiter | None = None
     ) -> T:
         """Run a function in a thread and return its result. A checkpoint.
@@ -603,7 +602,7 @@ def _loopback_datagram_bytes() -> int:
     """Return the largest payload to send over loopback, from the MTU of that interface if Linux reports it."""
     try:
         mtu = int(_LOOPBACK_MTU_FILE.read_text(encoding="ascii"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return SAFE_DATAGRAM_BYTES
     return max(SAFE_DATAGRAM_BYTES, min(_LOOPBACK_DATAGRAM_BYTES, mtu - _HEADER_BYTES))
 

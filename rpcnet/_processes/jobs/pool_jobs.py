@@ -247,7 +247,7 @@ class PoolJobs:
         return Retry(route, checksum, failures, now)
 
     @contextlib.asynccontextmanager
-    async def first_in_queue(self, retry: Retry) -> AsyncGenerator[None, None]:
+    async def first_in_queue(self, retry: Retry) -> AsyncGenerator[None]:
         """Queue a retry, and enter the block when it is the oldest in its queue. In the block, it waits for a slot."""
         key = (retry.route.number, retry.tried)
         queue = self._queues.setdefault(key, _Queue())

@@ -18,7 +18,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import islice
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 # The CPU time, in seconds, of an empty iteration, of one datagram, and of one request or response on a stream.
 _ITERATION = 0.001
@@ -38,10 +38,7 @@ class Process(Protocol):
     is_up: bool
 
 
-P = TypeVar("P", bound=Process)
-
-
-class Processor(Generic[P]):
+class Processor[P: Process]:
     """The processor that all nodes share.
 
     Args:

@@ -16,7 +16,7 @@ import json
 from functools import cache
 from reprlib import repr as short
 from types import UnionType
-from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import attrs
 
@@ -26,8 +26,6 @@ from rpcnet.errors import ConfigError
 from .scenario import Scenario
 
 MAX_JSON_BYTES = 1 << 20
-
-T = TypeVar("T")
 
 
 def scenario_from_json(text: str | bytes) -> Scenario:
@@ -44,7 +42,7 @@ def scenario_to_json(scenario: Scenario) -> str:
     return to_json(scenario)
 
 
-def from_json(text: str | bytes, kind: type[T], what: str) -> T:
+def from_json[T](text: str | bytes, kind: type[T], what: str) -> T:
     """Read a value.
 
     Args:

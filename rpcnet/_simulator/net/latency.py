@@ -12,14 +12,13 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from random import Random
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import attrs
 
 from rpcnet._util.checks import check_number, is_between
 from rpcnet.errors import ConfigError
 
-T = TypeVar("T")
 _MAX_WEIGHT = 1e300
 MAX_LATENCY = 3600.0
 
@@ -82,7 +81,7 @@ def _as_weights(weights: Sequence[float]) -> tuple[float, ...]:
     return _as_tuple("weights", weights)
 
 
-def _as_tuple(field: str, values: Sequence[T]) -> tuple[T, ...]:
+def _as_tuple[T](field: str, values: Sequence[T]) -> tuple[T, ...]:
     if not isinstance(values, Iterable):
         raise ConfigError(f"LatencyMixture.{field} = {values!r}: must be a sequence")
     return tuple(values)

@@ -15,7 +15,7 @@ import errno
 import os
 from collections.abc import Callable
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 import trio
@@ -48,7 +48,6 @@ __all__ = [
     "thread_seconds",
 ]
 
-T = TypeVar("T")
 _DEFAULT_PORT = 7946
 STARTS_AT = 1893456000.0
 """The default start time of wall clocks: 2030-01-01, in seconds since 1970."""
@@ -242,7 +241,7 @@ class SimulatedEnvironment:
         await trio.lowlevel.checkpoint()
         self.disk.write(path, data)
 
-    async def run_in_thread(
+    async def run_in_thread[T](
         self, function: Callable[..., T], *args: Any, limiter: trio.CapacityLimiter | None = None
     ) -> T:
         """Run a synchronous function in a simulated thread, after a seeded delay, and return its result.
@@ -251,7 +250,7 @@ class SimulatedEnvironment:
         """
         return await run_plain(function, *args, seconds=self.draw_thread_time(), limiter=limiter)
 
-    async def run_with_portal(
+    async def run_with_portal[T](
         self, function: Callable[[Portal], T], *, limiter: trio.CapacityLimiter | None = None
     ) -> T:
         """Run a function in a simulated thread, and return its result. A checkpoint.

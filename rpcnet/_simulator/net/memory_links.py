@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 import attrs
 
@@ -26,7 +26,6 @@ from rpcnet.errors import ConfigError
 
 from .latency import MAX_LATENCY, AnyLatency, Latency
 
-T = TypeVar("T")
 DatagramKind = Literal["sent", "held", "delivered", "lost", "blocked", "refused"]
 """What happens to a datagram:
 
@@ -135,7 +134,7 @@ class Link:
 
 
 @attrs.define(eq=False)
-class LinkState(Generic[T]):
+class LinkState[T]:
     """The mutable state of a link. The counters are those of :class:`Link`, and ``T`` is the type of a datagram."""
 
     settings: LinkSettings
@@ -170,7 +169,7 @@ class LinkState(Generic[T]):
         return Link(source, destination, self.settings, waiting=len(self.waiting), **counts)
 
 
-class LinkTable(Generic[T]):
+class LinkTable[T]:
     """All links, by source and destination.
 
     Args:

@@ -24,7 +24,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 import trio
@@ -37,7 +37,6 @@ from .latency import Latency
 from .memory_links import DatagramKind, DatagramObserver, Link, LinkSettings, LinkState, LinkTable
 from .memory_port import MemoryPort
 
-T = TypeVar("T")
 _MAX_HELD = 4096
 _MAX_IN_FLIGHT = 65_536
 """How many datagrams one link can hold back, and how many it can have on their way."""
@@ -400,7 +399,7 @@ class MemoryNetwork:
             self.observer(kind, now, flight.source, flight.destination, data, reason, flight.number)
 
 
-def _known(table: dict[str, list[T]], name: str) -> list[T]:
+def _known[T](table: dict[str, list[T]], name: str) -> list[T]:
     """Look up a name in a table of the simulated DNS, and fail as ``getaddrinfo`` does if the name is unknown."""
     records = table.get(_dns(name))
     if not records:

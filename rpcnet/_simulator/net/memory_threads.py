@@ -42,7 +42,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import trio
 from outcome import Error, Outcome, Value, acapture
@@ -52,8 +52,6 @@ from rpcnet._util.trio_internals import lend_run, set_thread_state, thread_state
 
 from .memory_locks import locks_take_turns
 from .patching import replaced
-
-T = TypeVar("T")
 
 
 class SimulatedThreads:
@@ -148,12 +146,12 @@ def let_thread_wait() -> None:
         threads.suspend(turn)
 
 
-def _run_from_thread(turn: Portal, function: Callable[..., Awaitable[T]], *args: Any, **_token: object) -> T:
+def _run_from_thread[T](turn: Portal, function: Callable[..., Awaitable[T]], *args: Any, **_token: object) -> T:
     """Replace ``trio.from_thread.run`` in a simulated thread. Its argument ``trio_token`` is ignored."""
     return turn.run(function, *args)
 
 
-def _run_sync_from_thread(turn: Portal, function: Callable[..., T], *args: Any, **_token: object) -> T:
+def _run_sync_from_thread[T](turn: Portal, function: Callable[..., T], *args: Any, **_token: object) -> T:
     """Replace ``trio.from_thread.run_sync`` in a simulated thread."""
 
     async def call() -> T:
@@ -180,7 +178,7 @@ def no_threads(
         start_task: starts the task that runs the function. It gets the arguments of ``Nursery.start_soon``.
     """
 
-    def start(function: Callable[[], T], deliver: Callable[[Outcome[T]], object], name: str | None = None) -> None:
+    def start[T](function: Callable[[], T], deliver: Callable[[Outcome[T]], object], name: str | None = None) -> None:
         """Replace ``start_thread_soon``, with which Trio runs a function and passes its outcome to ``deliver``."""
         delay = seconds()
         nursery = trio.lowlevel.current_task().parent_nursery
@@ -194,7 +192,7 @@ def no_threads(
         yield
 
 
-async def _run_in_simulated_thread(
+async def _run_in_simulated_thread[T](
     seconds: float, function: Callable[[], T], deliver: Callable[[Outcome[T]], object]
 ) -> None:
     """Run a function of ``trio.to_thread`` in turns, and deliver its outcome."""
@@ -205,7 +203,7 @@ async def _run_in_simulated_thread(
 # --- turns
 
 
-async def run_plain(
+async def run_plain[T](
     function: Callable[..., T], *args: Any, seconds: float, limiter: trio.CapacityLimiter | None = None
 ) -> T:
     """Run a function that does not call into Trio, with a constant delay; see :func:`run_in_turns`."""
@@ -216,7 +214,7 @@ async def run_plain(
     return result
 
 
-async def run_in_turns(
+async def run_in_turns[T](
     function: Callable[[Portal], T], *, seconds: Callable[[], float], limiter: trio.CapacityLimiter | None = None
 ) -> T:
     """Run a function that takes a portal in a thread, which takes turns with the event loop. A checkpoint.
@@ -365,7 +363,7 @@ class _Turns:
             set_turn(None)
             set_thread_state({})
 
-    def run(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
+    def run[T](self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
         """End the turn, let the event loop run an async function, and return its result in the next turn."""
         self._requests.put(partial(function, *args))
         result: T = self._wait()

@@ -20,7 +20,7 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice, zip_longest
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from .calls import UNFINISHED, TracedCall, folded, is_cancellation, traced_calls
 from .clues import Clues, contains, is_id
@@ -29,7 +29,6 @@ from .summary_lines import call_line, entry_line, fault_line, method_lines, omis
 from .timeline_drawing import grouped
 from .trace import TraceEntry, step_action
 
-T = TypeVar("T")
 Line: TypeAlias = Callable[[], str]
 """Returns the text of a line. Most candidates for a line are never chosen, so they are formatted late."""
 Lines: TypeAlias = dict[int, Line]
@@ -351,11 +350,11 @@ def _oddity(call: TracedCall) -> str:
     return ""
 
 
-def _interleaved(queues: Iterable[Iterable[T]]) -> Iterator[T]:
+def _interleaved[T](queues: Iterable[Iterable[T]]) -> Iterator[T]:
     """Yield the first item of each queue, then the second item of each, and so on."""
     return (item for items in zip_longest(*queues) for item in items if item is not None)
 
 
-def _from_both_ends(items: Sequence[T]) -> Iterator[T]:
+def _from_both_ends[T](items: Sequence[T]) -> Iterator[T]:
     """Yield the first item, the last, the second, and so on."""
     return islice(_interleaved([items, reversed(items)]), len(items))

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 
@@ -31,7 +31,6 @@ from .spans import CallSpan, call_spans, cuts
 from .timeline import Flight, Timeline
 from .trace import TraceEntry, host_action
 
-T = TypeVar("T")
 _Point = tuple[float, float]
 
 # The width of the picture and its margins, in pixels.
@@ -175,7 +174,7 @@ def _lay_out(timeline: Timeline, nodes: Sequence[str], *, has_calls: bool) -> _P
     return _Picture(timeline, rows, height, Scale(start, end, _LEFT, _WIDTH - 20), _TOP + height * len(nodes))
 
 
-def grouped(items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]:
+def grouped[T](items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]:
     """Group items with the same key, in order."""
     groups: dict[Hashable, list[T]] = {}
     for item in items:

@@ -296,7 +296,7 @@ def _object(line: bytes) -> Mapping[str, Any]:
         raise _WrongError(f"a line must have {MAX_LINE_BYTES} bytes at most")
     try:
         data = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise _WrongError("must be a JSON object") from None
     if not isinstance(data, dict):
         raise _WrongError("must be a JSON object")

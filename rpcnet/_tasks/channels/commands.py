@@ -15,14 +15,12 @@ The rules of this file:
 from __future__ import annotations
 
 import math
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 import trio
 
 from rpcnet._core.common_signals import Command, Result
-
-T = TypeVar("T")
 
 
 class CommandChannel:
@@ -35,7 +33,7 @@ class CommandChannel:
         self._reply_channels: dict[trio.MemorySendChannel[Result[Any]], None] = {}
         """The channel through which each waiting caller gets its reply. The dict serves as an ordered set."""
 
-    async def request(self, command: Command[T]) -> T | None:
+    async def request[T](self, command: Command[T]) -> T | None:
         """Send a command and return its result. A checkpoint; a cancelled command may or may not have been processed.
 
         Raises:
@@ -48,7 +46,7 @@ class CommandChannel:
         try:
             await self._send_channel.send(command)
             result = await receive_reply.receive()
-        except (trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel):
+        except trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel:
             raise RuntimeError("the node has stopped") from None
         finally:
             del self._reply_channels[send_reply]

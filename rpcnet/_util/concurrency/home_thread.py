@@ -14,14 +14,12 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 from outcome import Outcome, capture
 
 from rpcnet._util.trio_internals import ThreadWait, lend_task
-
-T = TypeVar("T")
 
 
 class HomeThread:
@@ -65,7 +63,7 @@ class HomeThread:
         self._submitted += 1
         self._queue.put((function, report))
 
-    async def run(self, function: Callable[..., T], *args: Any) -> T:
+    async def run[T](self, function: Callable[..., T], *args: Any) -> T:
         """Call a function, even if the task is cancelled, and return its result."""
         wait = ThreadWait()  # makes `trio.from_thread` work in the thread
         context = copy_context()
@@ -84,7 +82,7 @@ class HomeThread:
         result: T = await wait.wait_for_thread()
         return result
 
-    def call_blocking(self, function: Callable[[], T]) -> T:
+    def call_blocking[T](self, function: Callable[[], T]) -> T:
         """Call a function as if the current task had called it directly.
 
         The whole run of Trio blocks meanwhile. The context variables that the function sets are copied back to the

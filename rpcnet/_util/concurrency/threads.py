@@ -34,7 +34,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from threading import get_ident, local
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import trio
 from outcome import Outcome, capture
@@ -45,7 +45,6 @@ from rpcnet._util.trio_internals import is_worker_thread, runs_inline
 
 from .home_thread import HomeThread
 
-T = TypeVar("T")
 ThreadRunner = Callable[..., Awaitable[Any]]
 """Takes a function, its arguments, and keyword options such as ``limiter``, and runs the function in a thread."""
 ThreadSource = trio.CapacityLimiter | HomeThread
@@ -60,7 +59,7 @@ _SIMULATED_LOOP = "rpcnet.testing._asyncio_loop"
 class Portal(Protocol):
     """How a function in a thread uses the Trio task that waits for it."""
 
-    def run(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
+    def run[T](self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run an async function in the task, and return its result.
 
         Raises:
@@ -76,11 +75,11 @@ class Portal(Protocol):
 class PortalRunner(Protocol):
     """Runs a function that takes a portal."""
 
-    def __call__(self, function: Callable[[Portal], T], *, limiter: trio.CapacityLimiter | None) -> Awaitable[T]:
+    def __call__[T](self, function: Callable[[Portal], T], *, limiter: trio.CapacityLimiter | None) -> Awaitable[T]:
         """Run the function in a thread, and return its result."""
 
 
-async def run_in_thread(function: Callable[..., T], *args: Any, limiter: trio.CapacityLimiter | None = None) -> T:
+async def run_in_thread[T](function: Callable[..., T], *args: Any, limiter: trio.CapacityLimiter | None = None) -> T:
     """Run a plain function without blocking the event loop, and return its result. A checkpoint.
 
     Cancelling waits until the function returns; it can notice with ``trio.from_thread.check_cancelled()``.
@@ -88,7 +87,7 @@ async def run_in_thread(function: Callable[..., T], *args: Any, limiter: trio.Ca
     return await run_without_cycles(_runner.get(), function, *args, limiter=limiter)
 
 
-async def run_without_cycles(runner: ThreadRunner, function: Callable[..., T], *args: Any, **options: Any) -> T:
+async def run_without_cycles[T](runner: ThreadRunner, function: Callable[..., T], *args: Any, **options: Any) -> T:
     """Run a function in a thread, without leaving a reference cycle if it raises.
 
     An error that passed through Trio's frames would form a cycle with them. So the thread neither returns nor raises
@@ -129,14 +128,14 @@ class _TrioPortal:
         self.run_soon = trio.lowlevel.current_trio_token().run_sync_soon
 
 
-async def _run_with_trio_portal(function: Callable[[Portal], T], *, limiter: trio.CapacityLimiter | None) -> T:
+async def _run_with_trio_portal[T](function: Callable[[Portal], T], *, limiter: trio.CapacityLimiter | None) -> T:
     return await run_in_thread(function, _TrioPortal(), limiter=limiter)
 
 
 _portal_runner: trio.lowlevel.RunVar[PortalRunner] = trio.lowlevel.RunVar("rpcnet portals", _run_with_trio_portal)
 
 
-async def run_with_portal(function: Callable[[Portal], T], *, limiter: ThreadSource | None = None) -> T:
+async def run_with_portal[T](function: Callable[[Portal], T], *, limiter: ThreadSource | None = None) -> T:
     """Run a plain function that exchanges values with Trio while it runs in a thread; return its result. A checkpoint.
 
     The function gets a :class:`Portal`, and can be cancelled as with :func:`run_in_thread`.
@@ -178,7 +177,7 @@ def current_serving_run() -> ServingRun:
     return ServingRun(token, now, get_ident(), os.getpid(), has_real_threads(), current_run_soon())
 
 
-async def run_abandonable(function: Callable[[Portal], T]) -> T:
+async def run_abandonable[T](function: Callable[[Portal], T]) -> T:
     """Run a function that takes a portal in a real thread; if the task is cancelled, it does not wait. A checkpoint.
 
     The thread may outlive the task, so this portal differs from the usual :class:`Portal`: Trio runs its functions in
@@ -216,7 +215,7 @@ def set_turn(turn: Turn | None) -> None:
     _this_thread.turn = turn
 
 
-def run_from_thread(function: Callable[[], Awaitable[T]], token: trio.lowlevel.TrioToken) -> T:
+def run_from_thread[T](function: Callable[[], Awaitable[T]], token: trio.lowlevel.TrioToken) -> T:
     """Run an async function from any thread: in the task that waits for the thread, or else in a new task.
 
     In a thread of ``trio.to_thread``, Trio uses the waiting task if it gets no token. Any other thread needs the token.
@@ -285,7 +284,7 @@ def in_asyncio_task() -> bool:
         if loop is None or asyncio.current_task(loop) is None:
             loop = asyncio._get_running_loop()  # noqa: SLF001 - as above
         return loop is not None and asyncio.current_task(loop) is not None
-    except (AttributeError, KeyError):  # not imported yet, or only in part
+    except AttributeError, KeyError:  # not imported yet, or only in part
         return False
 
 

@@ -38,7 +38,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from typing import Any, Final, cast
 
 import rpcnet
 from rpcnet._asyncio.bridge import running_loop
@@ -66,12 +66,8 @@ __all__ = [
     "timeout",
 ]
 
-P = ParamSpec("P")
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def _block(opener: Callable[P, AbstractAsyncContextManager[T]]) -> Callable[P, AbstractAsyncContextManager[T]]:
+def _block[**P, T](opener: Callable[P, AbstractAsyncContextManager[T]]) -> Callable[P, AbstractAsyncContextManager[T]]:
     """Return an asyncio version of a function that opens a context manager."""
 
     @functools.wraps(opener, updated=())
@@ -84,7 +80,7 @@ def _block(opener: Callable[P, AbstractAsyncContextManager[T]]) -> Callable[P, A
     return open_block
 
 
-def _function(function: F) -> F:
+def _function[F: Callable[..., Any]](function: F) -> F:
     """Return an asyncio version of a function."""
 
     @functools.wraps(function, updated=())
@@ -95,7 +91,7 @@ def _function(function: F) -> F:
     return cast("F", call_function)
 
 
-def _with_asyncio_jobs(scatter: F) -> F:
+def _with_asyncio_jobs[F: Callable[..., Any]](scatter: F) -> F:
     """Let ``scatter`` take an asyncio function. ``scatter`` runs in Trio, so each call has to move back to asyncio."""
 
     @functools.wraps(scatter, updated=())

@@ -23,7 +23,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, Future
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from rpcnet._assembly.local_pool import LocalPool, check_may_start
 from rpcnet._hosts.host import Host
@@ -62,8 +62,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("rpcnet.client")
 _LONGEST_TIMEOUT = 1e9
 """In seconds, about thirty years. The timers of Python overflow not much later."""
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
 _dispatchers: weakref.WeakSet[Dispatcher] = weakref.WeakSet()
 """The dispatchers of all executors, for :func:`_finish_at_exit`."""
 _exiting = threading.Event()
@@ -236,7 +234,7 @@ class ClusterExecutor(Executor):
         """The number of workers, under the name that Dask and other libraries read from the standard executors."""
         return self._dispatcher.workers
 
-    def submit(self, fn: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> Future[_R]:
+    def submit[**P, R](self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
         """Schedule ``fn(*args, **kwargs)``, with the values that its arguments and globals have now.
 
         If they cannot be pickled, the future has that error. It can be cancelled until its task is sent.
@@ -247,7 +245,7 @@ class ClusterExecutor(Executor):
         Raises:
             RuntimeError: the executor is shut down, or its initializer has failed.
         """
-        future = InterruptibleFuture[_R](self._dispatcher, failures := Failures())
+        future = InterruptibleFuture[R](self._dispatcher, failures := Failures())
         self._submit(future, fn, args, kwargs, failures)
         return future
 
@@ -334,14 +332,14 @@ class ClusterExecutor(Executor):
             self._latest_long_task = weakref.ref(group)
         return pickled
 
-    def map(
+    def map[R](
         self,
-        fn: Callable[..., _R],
+        fn: Callable[..., R],
         *iterables: Iterable[Any],
         timeout: float | None = None,
         chunksize: int | None = None,
         buffersize: int | None = None,
-    ) -> Iterator[_R]:
+    ) -> Iterator[R]:
         """Call a function for each item, like the built-in ``map``, and return an iterator over the results, in order.
 
         The iterator raises the exception of a task in place of its result. Such an exception, a timeout, or closing

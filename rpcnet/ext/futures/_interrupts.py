@@ -19,7 +19,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from ._groups import POLL_INTERVAL
 from ._warnings.unread import Failures
@@ -27,10 +27,8 @@ from ._warnings.unread import Failures
 if TYPE_CHECKING:
     from ._dispatcher import Dispatcher
 
-_R = TypeVar("_R")
 
-
-class InterruptibleFuture(Future[_R]):
+class InterruptibleFuture[R](Future[R]):
     """The future of a ``submit``.
 
     Args:
@@ -46,7 +44,7 @@ class InterruptibleFuture(Future[_R]):
         if getattr(self, "_waiters", None) == []:
             self._waiters = _Waiters(dispatcher)
 
-    def result(self, timeout: float | None = None) -> _R:
+    def result(self, timeout: float | None = None) -> R:
         try:
             self.exception(timeout)  # This does the interruptible wait.
             return super().result()

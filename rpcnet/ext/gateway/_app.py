@@ -137,7 +137,7 @@ class Gateway:
         self._spools = Spools()
 
     @asynccontextmanager
-    async def serving(self, cluster: rpcnet.ClusterClient) -> AsyncGenerator[None, None]:
+    async def serving(self, cluster: rpcnet.ClusterClient) -> AsyncGenerator[None]:
         """Send requests to a cluster while the block runs.
 
         Args:

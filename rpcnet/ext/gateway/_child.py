@@ -125,9 +125,7 @@ class GatewayChild:
         )
 
     @contextlib.asynccontextmanager
-    async def _reporting(
-        self, server: GatewayServer, collect: Callable[[], list[Family]]
-    ) -> AsyncGenerator[None, None]:
+    async def _reporting(self, server: GatewayServer, collect: Callable[[], list[Family]]) -> AsyncGenerator[None]:
         """Keep the parent informed while the block runs: send metrics on request, and report a shutdown."""
 
         def answer_scrape() -> None:

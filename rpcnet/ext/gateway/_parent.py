@@ -273,7 +273,7 @@ class GatewayParent:
             try:
                 for _ in range(_ACCEPTS_IN_A_ROW):
                     await self._pass_on(self._listener.accept()[0])
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 pass  # none waits, or its client has given up
             except OSError as error:
                 log.warning("cannot accept a connection: %s", error)

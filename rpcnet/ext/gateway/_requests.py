@@ -228,7 +228,7 @@ class IncomingRequest:
 
     # --- streams
 
-    async def _blocks(self) -> AsyncGenerator[bytes, None]:
+    async def _blocks(self) -> AsyncGenerator[bytes]:
         """Yield the body in the blocks in which it arrives."""
         self.is_stream_taken = True
         size = 0
@@ -240,7 +240,7 @@ class IncomingRequest:
             if block:
                 yield block
 
-    async def _lines(self) -> AsyncGenerator[list[bytes], None]:
+    async def _lines(self) -> AsyncGenerator[list[bytes]]:
         """Yield the lines that have arrived, a few at a time."""
         unfinished = bytearray()
         async with contextlib.aclosing(self._blocks()) as blocks:
@@ -256,7 +256,7 @@ class IncomingRequest:
                 _check_size("a line", len(unfinished), self._limits.max_body_bytes)
         yield [bytes(unfinished)]  # The last line needs no line break. If it has one, this is blank and is skipped.
 
-    async def _items(self, method: Method) -> AsyncGenerator[list[Any], None]:
+    async def _items(self, method: Method) -> AsyncGenerator[list[Any]]:
         """Yield the items that have arrived, a few at a time. An error is raised after the items before it."""
         convert = method.item_from_line
         max_depth = self._limits.max_depth

@@ -77,7 +77,7 @@ class WaitingRoom:
     @contextlib.asynccontextmanager
     async def following(
         self, cluster: rpcnet.ClusterClient, catalog: Catalog, count: Callable[[], Mapping[str, int]]
-    ) -> AsyncGenerator[None, None]:
+    ) -> AsyncGenerator[None]:
         """Wake the requests whenever the cluster gets a worker, and report their count, while the block runs."""
         if not self.seconds:
             yield

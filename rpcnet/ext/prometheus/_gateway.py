@@ -110,7 +110,7 @@ def _registry(gateway: Gateway, middleware: Sequence[object], security: Security
 
 
 @asynccontextmanager
-async def _serving_in_trio(setting: str, bind: str, page: ASGIApp) -> AsyncGenerator[str, None]:
+async def _serving_in_trio(setting: str, bind: str, page: ASGIApp) -> AsyncGenerator[str]:
     """Serve ``page`` as ``/metrics`` for the duration of the block, and yield its URL."""
     listener = await HttpListener.open(setting, bind)
     failure: Exception | None = None

@@ -18,7 +18,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import attrs
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
@@ -37,21 +37,19 @@ from rpcnet.views import ClusterHealth
 if TYPE_CHECKING:
     from rpcnet.ext.gateway import GatewayStatistics
 
-S = TypeVar("S")
-S_contra = TypeVar("S_contra", contravariant=True)
 Reading = Iterable[tuple[tuple[str, ...], Any]]
 """The samples of a metric, as pairs of label values and a value. A histogram's value is ``(bucket counts, sum)``."""
 
 
 @attrs.frozen(eq=False)
-class Metric(Generic[S_contra]):
+class Metric[S]:
     """The definition of one metric, which is read from a source such as the statistics of a node."""
 
     name: str
     """The name in Prometheus; the name of a counter ends in ``_total``."""
     help: str
     """The description."""
-    read: Callable[[S_contra], Reading]
+    read: Callable[[S], Reading]
     """Returns the values."""
     labels: tuple[str, ...] = ()
     """The names of the labels."""
@@ -65,7 +63,7 @@ class Metric(Generic[S_contra]):
             return "counter"
         return "histogram" if self.buckets else "gauge"
 
-    def family(self, source: S_contra | None = None) -> Family:
+    def family(self, source: S | None = None) -> Family:
         """Return the metric for Prometheus, without values if there is no source."""
         values = () if source is None else self.read(source)
         if self.kind == "histogram":
@@ -82,12 +80,12 @@ class Metric(Generic[S_contra]):
         return family
 
 
-def _one(read: Callable[[S], float]) -> Callable[[S], Reading]:
+def _one[S](read: Callable[[S], float]) -> Callable[[S], Reading]:
     """Return a function that reads a metric without labels."""
     return lambda source: [((), read(source))]
 
 
-def _each(read: Callable[[S], Mapping[str, float]]) -> Callable[[S], Reading]:
+def _each[S](read: Callable[[S], Mapping[str, float]]) -> Callable[[S], Reading]:
     """Return a function that reads a metric with one label."""
     return lambda source: [((label,), value) for label, value in read(source).items()]
 

@@ -48,10 +48,10 @@ from ._jobs import BridgedTask, ThreadBridge, TurnBridge, check_not_finalizing, 
 from ._simulated import SimulatedClients
 from ._threads import ClientThread, Opener, process
 
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
-_Awaited: TypeAlias = Callable[Concatenate[Any, _P], Coroutine[Any, Any, _R]]
-_Streamed: TypeAlias = Callable[Concatenate[Any, _P], AbstractAsyncContextManager[AsyncIterator[_R]]]
+P = ParamSpec("P")
+R = TypeVar("R")
+_Awaited: TypeAlias = Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]
+_Streamed: TypeAlias = Callable[Concatenate[Any, P], AbstractAsyncContextManager[AsyncIterator[R]]]
 _ANYBODY = Selector()
 """The empty selector, which matches every node."""
 _UNARY = Shape.UNARY  # looking up the member of an enum is slow
@@ -332,11 +332,11 @@ class _Client:
     @overload
     def call(self, method: str, /, *args: object) -> Any: ...
     @overload
-    def call(self, method: _Awaited[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
+    def call[**P, R](self, method: _Awaited[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
     @overload
-    def call(
-        self, method: _Streamed[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs
-    ) -> AbstractContextManager[Iterator[_R], None]: ...
+    def call[**P, R](
+        self, method: _Streamed[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> AbstractContextManager[Iterator[R], None]: ...
     def call(self, method: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Call a method in a way that type checkers understand: ``client.call(Embedder.embed, "tea")``.
 
@@ -413,13 +413,13 @@ class Connection(_Client):
         return self._stub(service, timeout, {"metadata": metadata}, is_shared=not metadata)
 
     @overload
-    def method(
-        self, method: _Awaited[_P, _R], /, *, timeout: float | None = None, metadata: Mapping[str, str] | None = None
-    ) -> Callable[_P, _R]: ...
+    def method[**P, R](
+        self, method: _Awaited[P, R], /, *, timeout: float | None = None, metadata: Mapping[str, str] | None = None
+    ) -> Callable[P, R]: ...
     @overload
-    def method(
-        self, method: _Streamed[_P, _R], /, *, timeout: float | None = None, metadata: Mapping[str, str] | None = None
-    ) -> Callable[_P, AbstractContextManager[Iterator[_R], None]]: ...
+    def method[**P, R](
+        self, method: _Streamed[P, R], /, *, timeout: float | None = None, metadata: Mapping[str, str] | None = None
+    ) -> Callable[P, AbstractContextManager[Iterator[R], None]]: ...
     def method(self, method: Any, /, **options: Any) -> Any:
         """Return one method of a stub with its type: ``connection.method(Embedder.embed, timeout=5)``."""
         service, name = _service_of(method)
@@ -492,9 +492,9 @@ class ClusterClient(_Client):
         return self._stub(service, timeout, options, is_shared=is_shared)
 
     @overload
-    def method(
+    def method[**P, R](
         self,
-        method: _Awaited[_P, _R],
+        method: _Awaited[P, R],
         /,
         *,
         timeout: float | None = None,
@@ -503,11 +503,11 @@ class ClusterClient(_Client):
         key: str | None = None,
         wait_for_worker: float = 0.0,
         metadata: Mapping[str, str] | None = None,
-    ) -> Callable[_P, _R]: ...
+    ) -> Callable[P, R]: ...
     @overload
-    def method(
+    def method[**P, R](
         self,
-        method: _Streamed[_P, _R],
+        method: _Streamed[P, R],
         /,
         *,
         timeout: float | None = None,
@@ -516,7 +516,7 @@ class ClusterClient(_Client):
         key: str | None = None,
         wait_for_worker: float = 0.0,
         metadata: Mapping[str, str] | None = None,
-    ) -> Callable[_P, AbstractContextManager[Iterator[_R], None]]: ...
+    ) -> Callable[P, AbstractContextManager[Iterator[R], None]]: ...
     def method(self, method: Any, /, **options: Any) -> Any:
         """Return one method of a stub with its type: ``cluster.method(Embedder.embed, timeout=5)``."""
         service, name = _service_of(method)

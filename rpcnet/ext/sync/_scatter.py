@@ -31,7 +31,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, overload
 
 import attrs
 
@@ -52,15 +52,13 @@ from ._clients import Method
 from ._jobs import BridgedTask, Job, Mailbox, ThreadBridge, new_mailbox, now
 from ._scatter_threads import FunctionCall, FunctionThreads
 
-_T = TypeVar("_T")
-_R = TypeVar("_R")
 _END = object()
 """Stands for the end of the items."""
 _MAX_THREADS = 1024
 """The largest default window for a function."""
 
 
-class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
+class ScatterResults[T, R](Iterator[R], LatestResult[T]):
     """The results of :func:`scatter`: an iterator."""
 
     # Where an item is recorded:
@@ -78,7 +76,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         self,
         method: Method | ScatteredFunction,
         fixed: partial[Any],
-        items: Iterable[_T],
+        items: Iterable[T],
         concurrency: int | None,
         *,
         ordered: bool,
@@ -93,7 +91,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         """What is called for each item: a remote method, or the threads that run a function."""
         self._args = fixed.args  # the arguments from `functools.partial`, which all calls share
         self._kwargs = fixed.keywords
-        self._items: Iterator[_T] | None = iter(items)
+        self._items: Iterator[T] | None = iter(items)
         """The items that have not been taken; None after the last item, or after an error."""
         self._mailbox: Mailbox = new_mailbox()
         self._jobs: OrderedDict[int, tuple[ItemRecord, Job]] = OrderedDict()
@@ -107,7 +105,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         name = called.definition.full_name if isinstance(called, Method) else called.function.name
         return f"<rpcnet results of {name}>"
 
-    def __next__(self) -> _R:
+    def __next__(self) -> R:
         """Start as many calls as there is room for, and return the next result.
 
         Raises:
@@ -131,7 +129,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
             raise
         if record is None:
             raise StopIteration
-        result: _R = record.result
+        result: R = record.result
         return result
 
     def _open(self) -> None:
@@ -276,12 +274,12 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
 
 
 @attrs.frozen
-class _Scatter(Generic[_T, _R]):
+class _Scatter[T, R]:
     """The block in which results are read."""
 
-    _results: ScatterResults[_T, _R]
+    _results: ScatterResults[T, R]
 
-    def __enter__(self) -> ScatterResults[_T, _R]:
+    def __enter__(self) -> ScatterResults[T, R]:
         try:
             self._results._open()  # noqa: SLF001 - private only for users
         except BaseException as error:
@@ -303,37 +301,37 @@ class _Scatter(Generic[_T, _R]):
 
 
 @overload
-def scatter(
-    method: Callable[[_T], _R],
-    items: Iterable[_T],
+def scatter[T, R](
+    method: Callable[[T], R],
+    items: Iterable[T],
     *,
     where: str | Selector = "",
     concurrency: int | None = None,
     ordered: bool = True,
     return_errors: Literal[False] = False,
     retry: RetryPolicy | None = None,
-) -> AbstractContextManager[ScatterResults[_T, _R], None]: ...
+) -> AbstractContextManager[ScatterResults[T, R], None]: ...
 @overload
-def scatter(
-    method: Callable[[_T], _R],
-    items: Iterable[_T],
+def scatter[T, R](
+    method: Callable[[T], R],
+    items: Iterable[T],
     *,
     where: str | Selector = "",
     concurrency: int | None = None,
     ordered: bool = True,
     return_errors: Literal[True],
     retry: RetryPolicy | None = None,
-) -> AbstractContextManager[ScatterResults[_T, _R | RpcNetError], None]: ...
-def scatter(
-    method: Callable[[_T], _R],
-    items: Iterable[_T],
+) -> AbstractContextManager[ScatterResults[T, R | RpcNetError], None]: ...
+def scatter[T, R](
+    method: Callable[[T], R],
+    items: Iterable[T],
     *,
     where: str | Selector = "",
     concurrency: int | None = None,
     ordered: bool = True,
     return_errors: bool = False,
     retry: RetryPolicy | None = None,
-) -> AbstractContextManager[ScatterResults[_T, Any], None]:
+) -> AbstractContextManager[ScatterResults[T, Any], None]:
     """Call a method or a function for each of many items, on many workers, and iterate over the results.
 
     ``with rpcnet.ext.sync.scatter(hashing.digest, chunks) as digests: for digest in digests: ...``. Items are taken as

@@ -81,7 +81,7 @@ async def _ask(source: SeedSource, fails: bool, within: float) -> float:  # noqa
         trio.lowlevel.add_instrument(stopwatch)
         try:
             answer = await awaitable
-        except (trio.Cancelled, KeyboardInterrupt):
+        except trio.Cancelled, KeyboardInterrupt:
             raise
         except BaseException as raised:  # noqa: BLE001 - checked below
             error = raised

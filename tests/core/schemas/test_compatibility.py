@@ -82,7 +82,7 @@ def wrapped(pair: tuple[Any, list[Any]], wrappers: list[Wrap]) -> Version:
             pair = wrapper(*pair)
         check_annotation(pair[0], "here")
         return Version.of(*pair)
-    except (ConfigError, TypeError, InvalidArgument):  # a union of what cannot be told apart, or with Any
+    except ConfigError, TypeError, InvalidArgument:  # a union of what cannot be told apart, or with Any
         assume(False)
         raise
 

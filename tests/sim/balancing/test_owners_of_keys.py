@@ -73,7 +73,7 @@ async def first_choice(node, key, where):
         await method(key)
     except rpcnet.NoWorkers:
         return []
-    except (rpcnet.Unavailable, rpcnet.DeadlineExceeded):
+    except rpcnet.Unavailable, rpcnet.DeadlineExceeded:
         pass  # The registry does not know yet that the owner is down.
     return list(client.statistics().per_node)
 

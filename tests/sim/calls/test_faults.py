@@ -53,7 +53,7 @@ class Chaos:
     async def bounce(self) -> None:
         try:
             await self.cluster.bounce(self.a_node())
-        except (rpcnet.JoinError, rpcnet.NameConflict):
+        except rpcnet.JoinError, rpcnet.NameConflict:
             self.outcomes["could not join"] += 1
 
     async def stop(self) -> None:

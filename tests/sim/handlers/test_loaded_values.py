@@ -298,7 +298,7 @@ def test_random_calls_never_exceed_the_limit_or_see_a_closed_value(kind):
                 with trio.move_on_after(rng.choice([0.01, 5, 500])):
                     try:
                         assert await (stub.ask(name) if rng.random() < 0.3 else stub.hold(name, rng.random())) == name
-                    except (rpcnet.NotFound, rpcnet.DeadlineExceeded):
+                    except rpcnet.NotFound, rpcnet.DeadlineExceeded:
                         continue
 
         async with serving(service, refuse_late_calls=False) as (stub, counts):

@@ -22,7 +22,7 @@ import trio
 import rpcnet
 import rpcnet.ext.asyncio
 import rpcnet.ext.sync
-from _trio_asyncio import needs_trio_asyncio, trio_asyncio
+from _trio_asyncio import trio_asyncio
 from rpcnet._asyncio.host import run_in_host
 from rpcnet._asyncio.nested import open_nested_loop
 from rpcnet.testing import ScenarioStuck, run
@@ -155,7 +155,7 @@ def leave_everything_unfinished():
 def test_a_run_leaves_no_task_warning_or_patch_behind_and_needs_no_trio_asyncio():
     here = Path(__file__)
     code = (
-        "import sys; sys.modules['_trio_asyncio'] = type('Absent', (), dict(needs_trio_asyncio=id, trio_asyncio=0))\n"
+        "import sys; sys.modules['_trio_asyncio'] = type('Absent', (), dict(trio_asyncio=0))\n"
         f"import {here.stem} as tests; tests.leave_everything_unfinished(); assert 'trio_asyncio' not in sys.modules"
     )
     done = subprocess.run([sys.executable, "-Xdev", "-c", code], cwd=here.parent, capture_output=True, check=False)
@@ -397,7 +397,6 @@ def test_a_task_that_spins_and_ignores_cancellation_does_not_hang_the_run():
         run_program(main, max_turns=100)
 
 
-@needs_trio_asyncio
 def test_a_service_can_use_the_functions_of_trio_asyncio():
     async def in_trio():
         yield await trio_asyncio.aio_as_trio(asyncio.sleep)(1, 7)

@@ -7,7 +7,7 @@ use pyo3::types::{PyDict, PySet, PyTuple};
 use super::{Decoder, Object};
 use crate::codec::plan::{Attributes, Class, Direct, Field, Missing, Model, Storage};
 use crate::codec::wire::Item;
-use crate::codec::{require, Outcome, Stop};
+use crate::codec::{Outcome, Stop, require};
 
 impl<'a, 'py> Decoder<'a, 'py> {
     pub(super) fn object(&mut self, class: &'a Class) -> Outcome<Object<'py>> {

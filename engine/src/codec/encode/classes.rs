@@ -4,10 +4,10 @@ use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PySet};
 
-use super::{is_one_of, Encoder};
+use super::{Encoder, is_one_of};
 use crate::codec::plan::{Attributes, Class, Field, Model, Storage};
 use crate::codec::wire::Item;
-use crate::codec::{require, Outcome, Stop};
+use crate::codec::{Outcome, Stop, require};
 
 /// A field that is sent, with its value.
 pub struct Found<'a, 'py> {

@@ -37,7 +37,7 @@ def packet_number(data: bytes) -> int | None:
         header = pull_quic_header(buffer, CID_BYTES)
         keys = _first_keys(header.destination_cid)
         _header, _frames, number, _ = keys.decrypt_packet(data[: header.packet_length], buffer.tell(), 0)
-    except (CryptoError, ValueError, BufferReadError):
+    except CryptoError, ValueError, BufferReadError:
         return None
     return number
 
@@ -67,7 +67,7 @@ class RetryTokens:
         """Return a Retry packet, whose token the client must send back; None if the datagram is invalid."""
         try:
             header = pull_quic_header(Buffer(data=data), CID_BYTES)
-        except (ValueError, BufferReadError):
+        except ValueError, BufferReadError:
             return None
         source_cid = os.urandom(CID_BYTES)
         token = self._handler.create_token(
@@ -90,5 +90,5 @@ class RetryTokens:
             return self._handler.validate_token(
                 address=source, destination_cid=header.destination_cid, token=header.token, now=now
             )
-        except (ValueError, BufferReadError):
+        except ValueError, BufferReadError:
             return None

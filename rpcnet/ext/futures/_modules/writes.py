@@ -41,7 +41,7 @@ def attribute_of(owner: object, name: str) -> Any:
     if type(value) is MemberDescriptorType and not issubclass(type(owner), type):  # It is a slot.
         try:
             return value.__get__(owner)
-        except (AttributeError, TypeError):
+        except AttributeError, TypeError:
             return MISSING
     return value
 

@@ -100,7 +100,7 @@ def fingerprint(path: str, use: Use) -> object:
             first = zlib.crc32(file.read(_COMPARED_BYTES))
             file.seek(max(status.st_size - _COMPARED_BYTES, file.tell()))
             return status.st_size, zlib.crc32(file.read(_COMPARED_BYTES), first)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -364,7 +364,7 @@ class _Watched:
                 caller = sys._getframe(1).f_globals["__name__"]  # noqa: SLF001 - documented
                 if caller.partition(".")[0] not in _MACHINERY:
                     self._watch.note(*self._describe(*args, **kwargs))
-        except (TypeError, ValueError, LookupError, AttributeError, OSError):
+        except TypeError, ValueError, LookupError, AttributeError, OSError:
             pass  # Watching must never fail a call. If the arguments are wrong, the real function raises.
         return self._function(*args, **kwargs)
 

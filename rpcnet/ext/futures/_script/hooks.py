@@ -66,14 +66,13 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from types import FunctionType
-from typing import Any, TypeVar
+from typing import Any
 
-_T = TypeVar("_T")
 _complete_classes: weakref.WeakSet[type] = weakref.WeakSet()
 """The classes that have got all their attributes at least once in this process."""
 
 
-def with_complete_classes(load: Callable[..., _T], *args: object) -> _T:
+def with_complete_classes[T](load: Callable[..., T], *args: object) -> T:
     """Return ``load(*args)``, which unpickles something, and repeat that call if a class lacked its hooks.
 
     Each new class can cause one repetition, and a draft causes up to three.
@@ -125,7 +124,7 @@ class _Attempt:
         self._hashed: list[tuple[Any, object, int]] = []
         """The class, the instance and the hash, for each instance that was hashed while its class was open."""
 
-    def run(self, load: Callable[..., _T], args: tuple[object, ...]) -> _T:
+    def run[T](self, load: Callable[..., T], args: tuple[object, ...]) -> T:
         """Return ``load(*args)``, or raise ``_WrongHash``."""
         _running.append(self)
         try:

@@ -6,23 +6,20 @@ remember what it has pickled and sent.
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
-_T = TypeVar("_T")
 MAX_FUNCTIONS = 32
 MAX_KEPT_BYTES = 512 << 20
 """The limit for the pickles of all kept functions. A program that changes its model in each round must not fill the
 workers with the earlier models."""
 
 
-class Kept(Generic[_T]):
+class Kept[T]:
     """Maps digests of functions to values. It evicts the least recently used values, but never the latest value."""
 
     def __init__(self) -> None:
-        self._entries: dict[bytes, tuple[_T, int]] = {}
+        self._entries: dict[bytes, tuple[T, int]] = {}
         """Each value with its size, the least recently used first."""
 
-    def get(self, digest: bytes) -> _T | None:
+    def get(self, digest: bytes) -> T | None:
         """Return a value and mark it as recently used, or return None."""
         if digest not in self._entries:
             return None
@@ -30,7 +27,7 @@ class Kept(Generic[_T]):
         self._entries[digest] = value, size
         return value
 
-    def put(self, digest: bytes, value: _T, size: int) -> int:
+    def put(self, digest: bytes, value: T, size: int) -> int:
         """Add or replace a value, and return the total size of the values that were evicted for it."""
         entries = self._entries
         entries.pop(digest, None)

@@ -52,7 +52,7 @@ class _Slot(NamedTuple):
     def read(self, holder: Any) -> Any:
         try:
             return object.__getattribute__(holder, self.key) if self.is_attribute else holder[self.key]
-        except (LookupError, AttributeError, TypeError, ValueError):
+        except LookupError, AttributeError, TypeError, ValueError:
             return _MISSING
 
     def write(self, holder: Any, value: object) -> None:

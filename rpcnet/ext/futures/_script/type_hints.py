@@ -7,8 +7,8 @@ The rules of this file:
 * An annotation that cannot be pickled travels as text, as with ``from __future__ import annotations``. Testing each
   annotation would slow down all programs. So :func:`despite_annotations` first pickles everything unchanged. Only if
   that fails does it make a *second attempt*, in which each annotation is tested.
-* From Python 3.14 on, annotations are evaluated when they are read. That fails if they name something that only a type
-  checker imports. Such names travel as forward references.
+* Annotations are evaluated when they are read. That fails if they name something that only a type checker imports.
+  Such names travel as forward references.
 """
 
 from __future__ import annotations
@@ -16,17 +16,16 @@ from __future__ import annotations
 import copy
 import sys
 import typing
+from annotationlib import Format, get_annotations
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from types import FunctionType
-from typing import Any, ParamSpec, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from .scopes import MAIN, Namespace
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 _CanTravel: TypeAlias = Callable[[object], bool]
 """Tests whether a value can be pickled."""
 _is_second_attempt = ContextVar("is_second_attempt", default=False)
@@ -34,7 +33,7 @@ _is_second_attempt = ContextVar("is_second_attempt", default=False)
 it."""
 
 
-def despite_annotations(pickle: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+def despite_annotations[**P, T](pickle: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a function that pickles. If it fails, call it again with text for the annotations that cannot travel."""
     try:
         return pickle(*args, **kwargs)
@@ -63,7 +62,7 @@ def _or_text(annotation: object, can_travel: _CanTravel) -> object:
 
 def correct_class(cls: type, attributes: Namespace, can_travel: _CanTravel) -> None:
     """Adjust the annotations in ``attributes``, the dictionary that is pickled for a class."""
-    # From Python 3.14 on, a class has a function that computes its annotations, and a cache for the result.
+    # A class has a function that computes its annotations, and a cache for the result.
     if vars(cls).get("__annotate_func__") or vars(cls).get("__annotations_cache__"):
         attributes["__annotations_cache__"] = travelling(_evaluated(cls), can_travel)  # cloudpickle may drop them
     if type(attributes.get("__annotations__")) is dict:
@@ -94,13 +93,10 @@ def readable_copy(function: FunctionType) -> FunctionType:
 
 
 def _evaluated(definition: Any) -> Namespace:
-    """Return the lazy annotations of Python 3.14, with forward references or text for the names that do not exist."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format, get_annotations  # noqa: PLC0415 - older versions lack it
-
-        for form in Format.FORWARDREF, Format.STRING:
-            with suppress(Exception):
-                return get_annotations(definition, format=form)
+    """Return the lazy annotations, with forward references or text for the names that do not exist."""
+    for form in Format.FORWARDREF, Format.STRING:
+        with suppress(Exception):
+            return get_annotations(definition, format=form)
     return {}
 
 
@@ -188,9 +184,7 @@ REDUCERS: dict[type, Callable[[Any], Any]] = {
     typing.ParamSpecArgs: lambda args: (getattr, (args.__origin__, "args")),
     typing.ParamSpecKwargs: lambda kwargs: (getattr, (kwargs.__origin__, "kwargs")),
     typing.TypeVarTuple: _reduce_parameter,
+    typing.TypeAliasType: _reduce_alias,
+    TypeVar: _reduce_type_variable,
+    typing.ForwardRef: _reduce_forward_reference,
 }
-if sys.version_info >= (3, 12):
-    REDUCERS[typing.TypeAliasType] = _reduce_alias
-    REDUCERS[TypeVar] = _reduce_type_variable
-if sys.version_info >= (3, 14):
-    REDUCERS[typing.ForwardRef] = _reduce_forward_reference
