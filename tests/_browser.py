@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import re
 import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from unittest import mock
 
 import playwright
 import pytest
@@ -47,8 +45,7 @@ def require_chromium() -> str:
 def opened(chromium: str, url: str, size: ViewportSize = DESK) -> Iterator[Page]:
     """Open a page; errors on the page and requests to other hosts fail the test."""
     expect.set_options(timeout=PATIENCE)
-    # Where trio-asyncio was imported, asyncio creates loops that run on Trio, and no Trio run is active here.
-    with mock.patch("asyncio.new_event_loop", asyncio.SelectorEventLoop), sync_playwright() as driver:
+    with sync_playwright() as driver:
         browser = driver.chromium.launch(
             executable_path=chromium, args=["--no-sandbox", "--disable-background-networking"]
         )

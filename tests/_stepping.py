@@ -16,10 +16,7 @@ PATIENCE = 120
 
 
 def run_program(main: Coroutine[Any, Any, T], new_loop: Callable[[], Any] = asyncio.SelectorEventLoop) -> T:
-    """Run an asyncio program in asyncio's own event loop; check that nothing of Trio is left afterwards.
-
-    In a process that has imported trio-asyncio, as this one may have, ``asyncio.run`` creates a loop on Trio.
-    """
+    """Run an asyncio program in asyncio's own event loop; check that nothing of Trio is left afterwards."""
     with asyncio.Runner(loop_factory=new_loop) as runner:
         result = runner.run(main)
         assert _guest._here.guest is None

@@ -34,7 +34,7 @@ import contextlib, gc, importlib, logging, os, random, signal, sys, threading, t
 
 foreign, own = (text.split() for text in sys.stdin.read().split(";"))
 for name in foreign:
-    with contextlib.suppress(ImportError, AttributeError):  # a name in a module, a missing extra, trio-asyncio on 3.14
+    with contextlib.suppress(ImportError):  # a name in a module, or a missing extra
         importlib.import_module(name)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import sys
 from collections.abc import Iterator
@@ -16,7 +15,6 @@ __all__ = ["PRIVATE_IP", "LongPath", "NoNetwork", "Side", "leave_network", "lose
 
 PRIVATE_IP = "10.77.0.1"
 """The address of this host after :func:`leave_network`."""
-_CLONE_NEWNET = 0x40000000  # Linux, unshare(2); os.unshare came with Python 3.12
 
 
 class NoNetwork(Exception):
@@ -69,8 +67,10 @@ def leave_network(mtu: int = 1500) -> None:
         NoNetwork: this needs Linux, root and iproute2.
     """
     _check()
-    if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNET):
-        raise NoNetwork(f"a network namespace cannot be created: {os.strerror(ctypes.get_errno())}")
+    try:
+        os.unshare(os.CLONE_NEWNET)
+    except OSError as error:
+        raise NoNetwork(f"a network namespace cannot be created: {error.strerror}") from error
     try:
         run("ip", "address", "add", f"{PRIVATE_IP}/24", "dev", "lo")
         run("ip", "link", "set", "lo", "mtu", str(mtu), "up")

@@ -97,7 +97,7 @@ def _renew_state(generators: Sequence[random.Random]) -> None:
     # Older versions of Python keep the thread id of the parent.
     vars(threading.main_thread())["_native_id"] = threading.get_native_id()
     # The field `relativeCreated` of log records counts from this time.
-    vars(logging)["_startTime"] = time.time_ns() if sys.version_info >= (3, 13) else time.time()
+    vars(logging)["_startTime"] = time.time_ns()
     sys.path_importer_cache.clear()  # Directories may have been created since the server has looked for them.
 
 

@@ -212,7 +212,7 @@ class CallerIterator[T]:
                 self._wanted.clear()
         finally:
             if self._is_closed and self._task is not None:
-                self._task.uncancel()  # since Python 3.13, a task group would cancel the generator's cleanup again
+                self._task.uncancel()  # a task group would cancel the generator's cleanup again
             await close_iterator(iterator)
 
     def _end(self, task: asyncio.Task[None]) -> None:

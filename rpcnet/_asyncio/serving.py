@@ -74,8 +74,8 @@ def _check_uncut() -> None:
         return
     if call.scope is not None and call.scope.cancel_called:
         raise asyncio.CancelledError
-    # A middleware may have cancelled the task. But before Python 3.13, a failed task group of the handler also leaves
-    # this count behind. `AsyncioLoop.contained` can tell these cases apart.
+    # A middleware may have cancelled the task. But so may the handler's own code, which then leaves this count behind.
+    # `AsyncioLoop.contained` can tell these cases apart.
     call.caught_cancellations = task.cancelling()
 
 
@@ -84,7 +84,7 @@ async def _close(iterator: object) -> None:
     if inspect.isasyncgen(iterator) and iterator.ag_frame is None:
         return  # the generator has already ended
     task = asyncio.current_task()
-    # Take back all cancellations of this task. Since Python 3.13, a task group would repeat them in the cleanup.
+    # Take back all cancellations of this task. A task group would repeat them in the cleanup.
     while task is not None and task.uncancel():
         pass
     with suppress(TimeoutError):

@@ -10,13 +10,11 @@ example, this asyncio handler has three stacks::
 The rules of this file:
 
 * Nothing is recorded in advance, so calls pay nothing for this. A Trio task or a thread belongs to the call that is in
-  its context variable ``served_call``. Python 3.11 hides the context of an asyncio task, so asyncio tasks are found
-  through the coroutine that waits for them: in what it awaits, or in its variables, as with a ``TaskGroup``.
+  its context variable ``served_call``. An asyncio task is found through the coroutine that waits for it: in what that
+  coroutine awaits, or in its variables, as with a ``TaskGroup``.
 * A stack has only file names, line numbers and function names. No code of the application runs, not even a ``repr``.
 * This may run in another thread, so that it works while the event loop is blocked. But the loop may go on at any time,
   so each list or set of the loop is copied in one step before it is read.
-* Before Python 3.13, reading ``f_locals`` leaves a copy of the variables in the frame, which keeps them alive. So it is
-  only read from frames that end with their call, and coroutines are searched with ``gc.get_referents``.
 """
 
 from __future__ import annotations
@@ -170,19 +168,10 @@ def _variables_of(link: object) -> list[Any]:
 
 def _other_threads() -> dict[int, _Frames]:
     """Return the stack of every thread except the current one, by thread id."""
-    # Python 3.11 collects garbage while it allocates a frame object, and a finalizer could then let that frame's thread
-    # continue. So the collector is switched off meanwhile.
-    pauses_collector = sys.version_info < (3, 12) and gc.isenabled()
-    if pauses_collector:
-        gc.disable()
-    try:
-        threads = sys._current_frames()  # noqa: SLF001 - documented
-        # The entry of the current thread is this very frame, which would refer to itself through `threads`.
-        del threads[get_ident()]
-        return {thread: tuple(_callers(innermost))[::-1] for thread, innermost in threads.items()}
-    finally:
-        if pauses_collector:
-            gc.enable()
+    threads = sys._current_frames()  # noqa: SLF001 - documented
+    # The entry of the current thread is this very frame, which would refer to itself through `threads`.
+    del threads[get_ident()]
+    return {thread: tuple(_callers(innermost))[::-1] for thread, innermost in threads.items()}
 
 
 def _callers(frame: FrameType | None) -> Iterator[FrameType]:

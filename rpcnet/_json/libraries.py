@@ -232,7 +232,7 @@ def _whole_adapter(annotation: Any, written: Any) -> Any | None:
         return None
     try:
         return adapter_of(written)
-    except pydantic().PydanticUserError:  # such as typing.TypedDict before Python 3.12
+    except pydantic().PydanticUserError:
         return None
 
 

@@ -301,7 +301,7 @@ def _checking_reader(annotation: Any) -> PydanticReader | None:
     try:
         if validates_by_name():
             return PydanticReader(annotation, adapter_of(for_pydantic(annotation)), is_converted=True)
-    except pydantic().PydanticUserError as error:  # such as typing.TypedDict before Python 3.12
+    except pydantic().PydanticUserError as error:
         _warn_once(f"{annotation}: its validators do not see the JSON of requests: {error.message}")
     return None
 

@@ -160,8 +160,7 @@ def _constants_of(code: CodeType, module_names: dict[str, Any]) -> list[Any]:
         return list(code.co_consts)
     of_constructors = []
     for instruction, following in itertools.pairwise(dis.get_instructions(code)):
-        loads_keywords = instruction.opname == "KW_NAMES" or following.opname == "CALL_KW"  # the latter since 3.13
-        if loads_keywords and instruction.arg is not None:
+        if following.opname == "CALL_KW" and instruction.arg is not None:  # The instruction loads the keywords.
             keywords = code.co_consts[instruction.arg]
             if any(set(keywords) <= vars(cls).get("__pydantic_fields__", {}).keys() for cls in classes):
                 of_constructors.append(keywords)

@@ -56,8 +56,8 @@ The rules of this file:
 
 What an application can notice in rare cases:
 
-* From Python 3.12 on, asyncio itself waits only 300 seconds for a function in ``to_thread`` that no ``__aexit__``
-  awaits, unless uvloop is installed.
+* asyncio itself waits only 300 seconds for a function in ``to_thread`` that no ``__aexit__`` awaits, unless uvloop is
+  installed.
 * An exit handler that was registered before the command began, or by a thread after it returned, has no pause. A
   thread's handler that is still running at the limit of step 2 is called a second time.
 * If native code holds the GIL at the last limit, or step 5 is late, the process ends without a message, with code 1 or
@@ -94,7 +94,7 @@ _FLUSH_AFTER = 2.7  # step 4
 _DEADLINE_AFTER = 3.0  # step 5
 
 _LIMITED_OVERTIME = 300.0
-"""Seconds for the unfinished exit of a service. From Python 3.12 on, asyncio waits as long for its threads."""
+"""Seconds for the unfinished exit of a service. asyncio waits as long for its threads."""
 _LEAST_THREAD_SECONDS = 1.0
 """How long step 2 gets after a slow step 1, so that the idle threads of an executor can end."""
 _CHECK_INTERVAL = 1.0

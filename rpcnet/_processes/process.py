@@ -85,7 +85,7 @@ from .socket_reader import SocketReader
 log = logging.getLogger("rpcnet.node")
 _CALL_IDS = 1 << 32
 """A frame has 32 bits for the id of a call, which is the call's claim modulo this number."""
-_STATE = FrameKind.STATE  # in Python 3.11, looking up a member of an enum is slow
+_STATE = FrameKind.STATE  # a member of an enum is slower to look up
 _STREAM_FRAMES = (ITEM, FrameKind.CREDIT)
 """The frames that belong to a stream, and do not end its call."""
 _WARNING_INTERVAL = 60.0

@@ -122,9 +122,7 @@ def _has_with_self(function: object) -> bool:
 
 
 def _begins_with_block(instruction: dis.Instruction) -> bool:
-    if instruction.opname == "LOAD_SPECIAL":  # Since Python 3.14.
-        return instruction.argrepr == "__exit__"
-    return instruction.opname == "BEFORE_WITH"
+    return instruction.opname == "LOAD_SPECIAL" and instruction.argrepr == "__exit__"
 
 
 def _loaded_variable(instruction: dis.Instruction) -> object:

@@ -81,8 +81,6 @@ class _Found(ServiceListener):
 class _Listening:
     """Runs zeroconf in an asyncio loop and a thread that belong to this object.
 
-    zeroconf can start a thread itself. But if trio-asyncio is imported, that thread would get a Trio loop.
-
     Args:
         interfaces: the IP addresses of the interfaces to use; empty for all.
     """

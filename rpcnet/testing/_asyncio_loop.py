@@ -276,8 +276,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         # Save what is replaced below. `sniffio` is how libraries find out whether they run in Trio or in asyncio.
         outer_hooks = sys.get_asyncgen_hooks()
         outer_library = sniffio.thread_local.name
-        # trio-asyncio replaces `asyncio._get_running_loop`, so call the original function, in the C module.
-        outer_loop = sys.modules["_asyncio"]._get_running_loop()
+        outer_loop = asyncio._get_running_loop()
         outer_as_completed = asyncio.as_completed
         self.bridge.make_current()
         # Python calls `firstiter` with each async generator that starts, and `setdefault` adds it to the ordered set.
@@ -358,7 +357,6 @@ class _Bridge(AsyncioBridge):
     def make_current(self) -> None:
         """Make this bridge the one that the running code finds, also through the library trio-asyncio."""
         super().make_current()
-        # trio-asyncio replaces `asyncio.get_running_loop` with a function that reads its own variable.
         if (trio_asyncio := sys.modules.get("trio_asyncio")) is not None:
             trio_asyncio.current_loop.set(self.loop)
 

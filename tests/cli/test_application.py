@@ -198,7 +198,6 @@ async def test_an_async_function_can_be_cancelled() -> None:
     assert scope.cancelled_caught
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated when they are defined")
 @pytest.mark.parametrize("name", ["Shop", "make"])
 async def test_annotations_may_name_what_only_type_checkers_import(name: str) -> None:
     source = (

@@ -346,7 +346,7 @@ def test_an_invalid_argument_is_reported_with_method_and_parameter(
 
 def test_deeply_nested_arguments_are_rejected() -> None:
     method = method_of("s.m", needed("a", ANY))
-    depth = 700 if sys.version_info < (3, 12) else 1400  # since then, a comprehension takes no frame of its own
+    depth = 1400
     with pytest.raises(InvalidInput, match=r"s\.m: .*too deeply"):
         arguments(method, VALUES, [], f'{{"a": {"[" * depth}{"]" * depth}}}')
 

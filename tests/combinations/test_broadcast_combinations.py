@@ -67,7 +67,7 @@ def from_trio(seeds, word, **options):
 
 
 def from_asyncio(seeds, word, **options):
-    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # Other tests import trio-asyncio.
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
         return runner.run(broadcasts(rpcnet.ext.asyncio.connect_cluster, seeds, word, options))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import re
 import signal
@@ -11,7 +10,6 @@ import sys
 from contextlib import ExitStack
 from importlib.util import find_spec
 from types import SimpleNamespace
-from unittest import mock
 
 import pytest
 from _commands import ENVIRONMENT, module_serving
@@ -72,8 +70,7 @@ def test_a_browser_chats_from_the_cache_of_one_process_and_goes_on_when_that_is_
         return page.locator(".assistant").last.inner_text(), *map(int, re.findall(r"\d+", note))
 
     chromium, errors = require_chromium(), []
-    # Where trio-asyncio was imported, asyncio creates loops that run on Trio, and no Trio run is active here.
-    with mock.patch("asyncio.new_event_loop", asyncio.SelectorEventLoop), sync_playwright() as driver:
+    with sync_playwright() as driver:
         page = driver.chromium.launch(executable_path=chromium).new_page()
         page.on("pageerror", errors.append)
         page.on("dialog", lambda dialog: dialog.accept(API_KEY))

@@ -115,7 +115,7 @@ def test_an_asyncio_client(relay):
         async with rpcnet.ext.asyncio.connect_cluster(relay[:1], security=rpcnet.Security.shared_secret(SECRET)) as it:
             return (await it.stub(rpcnet.Admin, node="till").info()).name
 
-    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # not that of trio-asyncio
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
         assert runner.run(ask()) == "till"
 
 

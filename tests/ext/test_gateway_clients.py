@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import re
@@ -10,7 +9,6 @@ import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from unittest import mock
 from urllib.parse import urljoin
 
 import pytest
@@ -225,8 +223,7 @@ def test_the_page_asks_for_the_token_and_calls_a_method(site, prefix, path):
     def strip_prefix(route):
         route.fulfill(response=route.fetch(url=route.request.url.replace(url, gateway)))
 
-    # Where trio-asyncio was imported, asyncio creates loops that run on Trio, and no Trio run is active here.
-    with mock.patch("asyncio.new_event_loop", asyncio.SelectorEventLoop), playwright.sync_playwright() as driver:
+    with playwright.sync_playwright() as driver:
         browser = driver.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
         page, requested, messages = browser.new_page(), [], []
         page.set_default_timeout(2000 * PATIENCE)

@@ -132,7 +132,7 @@ def run_async_client(module: object, function: str, target: object, script: Scri
     if is_trio:
         trio.run(main)
     else:
-        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # trio-asyncio replaces the default loop
+        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
             runner.run(main())
 
 

@@ -203,7 +203,7 @@ def test_the_stack_size_of_threads_applies_to_jobs_in_the_main_thread():
 
         @rpcnet.rpc
         def square(self, x: int) -> tuple[str, int, int]:
-            depth(8000 if sys.version_info < (3, 12) else 100)  # later versions have a limit of their own
+            depth(100)
             limit = resource.getrlimit(resource.RLIMIT_STACK)[0]
             return threading.current_thread().name, limit >> 20, threading.stack_size() >> 20
     """

@@ -48,7 +48,7 @@ def pool(workers=2):
 
 
 def in_asyncio(coroutine):
-    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # even if trio-asyncio was imported
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
         runner.run(coroutine)
 
 

@@ -273,7 +273,7 @@ def _implements(cls: type | None, method: str) -> bool:
     if code.co_names == ("NotImplementedError",):
         return False
     # A body of only `...` loads nothing but None.
-    loads = (op for op in dis.get_instructions(code) if op.opname.startswith(("LOAD", "BUILD", "RETURN_CONST")))
+    loads = (op for op in dis.get_instructions(code) if op.opname.startswith(("LOAD", "BUILD")))
     return any(op.argval is not None for op in loads)
 
 

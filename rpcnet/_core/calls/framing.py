@@ -132,7 +132,7 @@ class FrameKind(enum.IntEnum):
 CALL, CALL_WITH_METADATA, CALL_WITH_KEY, LOOSE_CALL, RESULT, ITEM = (
     int(FrameKind[name]) for name in ("CALL", "CALL_WITH_METADATA", "CALL_WITH_KEY", "LOOSE_CALL", "RESULT", "ITEM")
 )
-"""Plain integers for the busiest code: in Python 3.11, looking up a member of an enum is as slow as a function call."""
+"""Plain integers for the busiest code, because a member of an enum is slower to look up."""
 
 TENTATIVE_CALLS = (int(FrameKind.TENTATIVE_CALL), int(FrameKind.TENTATIVE_CALL_WITH_METADATA))
 _MAX_KIND = int(max(FrameKind))

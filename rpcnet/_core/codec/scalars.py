@@ -588,13 +588,8 @@ def _with_plain_keys(value: dict[Any, Any]) -> dict[Any, Any]:
 
 
 def is_closed_flag(cls: type[enum.Enum]) -> bool:
-    """Return whether a class is an ``enum.Flag`` for which rpcnet rejects bits that belong to no member.
-
-    That is so if the class has ``boundary=STRICT``, or the default boundary of ``Flag``. The default is ``STRICT`` too,
-    except in the first releases of Python 3.11. There, a flag silently drops unknown bits, so a value would arrive
-    changed unless rpcnet rejects it.
-    """
-    return issubclass(cls, enum.Flag) and cls._boundary_ in (enum.STRICT, enum.Flag._boundary_)  # type: ignore[attr-defined]
+    """Return whether a class is an ``enum.Flag`` that rejects bits that belong to no member, as it does by default."""
+    return issubclass(cls, enum.Flag) and cls._boundary_ is enum.STRICT  # type: ignore[attr-defined]
 
 
 def has_unknown_bits(value: int, mask: int) -> bool:

@@ -90,7 +90,7 @@ def _uses(function: types.FunctionType, service: object) -> Iterator[str]:
             yield following.argval
         elif loaded is not None:  # as in `sleep(1)`, after `from asyncio import sleep`
             yield from (name for name in sorted(_NEED_A_LOOP) if loaded is getattr(asyncio, name, None))
-        elif load.opname in ("LOAD_ATTR", "LOAD_METHOD"):  # as in `self.lock` or `self.queue.get()`
+        elif load.opname == "LOAD_ATTR":  # as in `self.lock` or `self.queue.get()`
             value = getattr(service, "__dict__", {}).get(load.argval)
             yield from (kind for kind in _LOCKS if isinstance(value, getattr(asyncio, kind)))
             for kind, methods in _WAITING_METHODS.items():

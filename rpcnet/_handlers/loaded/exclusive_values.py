@@ -106,7 +106,7 @@ class State(enum.Enum):
     CLOSED = "nothing"
 
 
-_OPEN = State.OPEN  # In Python 3.11, looking up a member of an enum is slow.
+_OPEN = State.OPEN  # A member of an enum is slower to look up.
 
 
 class _Entry(msgspec.Struct, eq=False):

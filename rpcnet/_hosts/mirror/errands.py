@@ -16,7 +16,7 @@ class Errand:
     """Runs a job for the latest moment that was requested. The requests that come meanwhile share the next run.
 
     The thread lives as long as its executor, instead of being started on demand. An executor may run its last tasks
-    while the program ends, and Python 3.12 starts no thread then.
+    while the program ends, and Python may start no thread then.
 
     Args:
         name: the name of the thread.

@@ -176,7 +176,7 @@ def for_each(remotes: Iterable[Remote], function: Callable[[Remote], object]) ->
                     errors.append(error)
 
     threads = []
-    # An executor may fetch its last files while the program ends. Python 3.12 starts no thread then.
+    # An executor may fetch its last files while the program ends. Python may start no thread then.
     with contextlib.suppress(RuntimeError):
         for _ in range(min(len(waiting), _CONCURRENT_HOSTS) - 1):
             thread = threading.Thread(target=work, name="rpcnet mirror", daemon=True)

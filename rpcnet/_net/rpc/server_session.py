@@ -108,7 +108,7 @@ from .two_way import ReverseClientSession
 _LOOSE_CALLS = frozenset({LOOSE_CALL, int(FrameKind.LOOSE_CALL_WITH_METADATA), *TENTATIVE_CALLS})
 _CALLS = _LOOSE_CALLS | {CALL, CALL_WITH_METADATA, CALL_WITH_KEY}
 _WITH_METADATA = _CALLS - {CALL, LOOSE_CALL, int(FrameKind.TENTATIVE_CALL)}
-_LANE = StreamKind.LANE  # A global is much faster to look up than a member of an enum, in Python 3.11.
+_LANE = StreamKind.LANE  # A global is faster to look up than a member of an enum.
 _CONTROL = StreamKind.CONTROL
 _CONTROL_STREAM = 0
 """The id of the first stream that a QUIC client opens."""
@@ -190,7 +190,7 @@ class ServerSession(Session):
         on_two_way: called when the client allows calls in the other direction; None if this side never makes any.
     """
 
-    __slots__ = (  # Python 3.11 finds the attributes of an object much more slowly if its dict has more than 30
+    __slots__ = (  # Python finds the attributes of an object much more slowly if its dict has more than 30
         "_demands",
         "_held",
         "_implied_note",

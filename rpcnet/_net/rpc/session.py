@@ -105,7 +105,7 @@ _MAX_STALLS = 3  # See `expect_progress`.
 _OPENED_BY_SERVER = 1
 _UNIDIRECTIONAL = 2
 _CREDIT = FrameKind.CREDIT
-_CONTROL = StreamKind.CONTROL  # in Python 3.11, looking up a member of an enum takes as long as calling a function
+_CONTROL = StreamKind.CONTROL  # a member of an enum is slower to look up
 _LANE = StreamKind.LANE
 _LASTING = (_CONTROL, _LANE)
 

@@ -26,7 +26,7 @@ import sys
 from rpcnet._net.addresses import Address, from_socket, is_wildcard
 from rpcnet._util.bounded_dict import BoundedDict
 
-# Constants of Linux. The socket module of Python 3.11 lacks some of them.
+# Constants of Linux. On other systems, the socket module lacks some of them.
 _IP_PKTINFO = 8
 _IPV6_RECVPKTINFO = 49
 _IPV6_PKTINFO = 50

@@ -64,7 +64,7 @@ from .system_resolver import addresses_of_host
 
 _BUFFER_BYTES = 4 << 20
 _MIN_BUFFER_BYTES = 1 << 16
-# Constants of Linux that the socket module of Python 3.11 lacks; see socket(7), ip(7) and ipv6(7).
+# Constants of Linux, some of which the socket module lacks; see socket(7), ip(7) and ipv6(7).
 _SO_SNDBUFFORCE = 32
 _SO_RCVBUFFORCE = 33
 _SO_MEMINFO = 55

@@ -34,7 +34,7 @@ import attrs
 
 from rpcnet._processes.process import Route, State, WorkerProcess
 
-_READY = State.READY  # in Python 3.11, looking up a member of an enum is slow
+_READY = State.READY  # a member of an enum is slower to look up
 _Rank = tuple[int, int, int, int]
 """The sort key of a process. The smallest rank gets the next call.
 

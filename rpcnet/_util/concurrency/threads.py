@@ -276,15 +276,11 @@ def in_asyncio_task() -> bool:
     """
     if "trio_asyncio" not in _modules and _SIMULATED_LOOP not in _modules and trio.lowlevel.in_trio_task():
         return False  # Only trio-asyncio and the simulated loop run asyncio tasks inside a Trio task.
-    # Ask asyncio's C module first. If that finds no task, ask the function in `asyncio`. That is usually the same
-    # function, but trio-asyncio replaces it with a function that knows trio-asyncio's own loops.
     asyncio: Any = _modules.get("asyncio")
     try:
-        loop = _modules["_asyncio"]._get_running_loop()  # noqa: SLF001 - documented, in spite of its name
-        if loop is None or asyncio.current_task(loop) is None:
-            loop = asyncio._get_running_loop()  # noqa: SLF001 - as above
+        loop = asyncio._get_running_loop()  # noqa: SLF001 - documented, in spite of its name
         return loop is not None and asyncio.current_task(loop) is not None
-    except AttributeError, KeyError:  # not imported yet, or only in part
+    except AttributeError:  # not imported yet, or only in part
         return False
 
 

@@ -28,8 +28,7 @@ A few rules apply to rarer programs:
 * A service can open a client of another cluster in its ``__aenter__``.
 * Times in events and in ``current_call().deadline`` are on Trio's clock, which ``trio.current_time()`` reads.
 * Seed sources and the ``acquire`` of a ``LeaseQuorum`` run in Trio. Signals are left to the program.
-* If the thread already runs Trio, entering a block raises ``RuntimeError``, except in an asyncio service. So it does
-  after an import of trio-asyncio, unless the program creates its loop with ``asyncio.Runner(loop_factory=...)``.
+* If the thread already runs Trio, entering a block raises ``RuntimeError``, except in an asyncio service.
 * On Windows, the default loop cannot watch the socket, so Trio reads it.
 """
 

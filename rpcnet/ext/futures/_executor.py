@@ -445,5 +445,5 @@ def _finish_at_exit() -> None:
         dispatcher.join()
 
 
-# The functions of `atexit` run too late: from Python 3.12 on, the node could start no thread to replace a process.
+# The functions of `atexit` run too late: the node might be unable to start a thread to replace a process.
 threading._register_atexit(_finish_at_exit)  # type: ignore[attr-defined]  # noqa: SLF001 - as concurrent.futures does

@@ -249,7 +249,7 @@ class Original:
 def _map_privately(descriptor: int, offset: int, size: int) -> memoryview:
     """Map a part of a file copy-on-write, until nothing refers to the result; or raise ``OSError``.
 
-    This calls the C library, because before Python 3.13, each ``mmap.mmap`` would hold a descriptor.
+    The mapping holds no descriptor.
     """
     if sys.platform != "linux":
         raise NotImplementedError

@@ -18,7 +18,7 @@ A few rules apply to rarer programs:
   from a database cursor. Only the requests of a bidirectional call are taken in another thread. A timeout cannot
   interrupt an iterator that blocks.
 * A forked child never sends anything on the connections of its parent, and cannot read the parent's open streams. If a
-  client is connected during a fork, Python 3.12 and newer emit a ``DeprecationWarning`` about the client's thread,
+  client is connected during a fork, Python emits a ``DeprecationWarning`` about the client's thread,
   although that thread is paused for the fork.
 * The garbage collector may end a ``with`` block in any thread, as when it closes a half-read generator. The block of a
   stream, a ``scatter``, a client or an executor then does not wait for its calls or threads to end. Make no new call in

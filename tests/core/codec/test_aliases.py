@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime as dt
-import sys
 from typing import Any, Literal, ParamSpec, Union
 
 import numpy as np
@@ -146,7 +145,6 @@ def test_an_array_may_be_annotated_with_aliases(alias: Any, plain: Any) -> None:
     assert describe(alias) == describe(plain)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the type statement")
 def test_the_type_statement_declares_an_alias() -> None:
     names: dict[str, Any] = {}
     exec("type Tree[T] = T | list[Tree[T]]\ntype Late = list[Missing]", names)

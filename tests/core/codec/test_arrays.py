@@ -35,7 +35,7 @@ from rpcnet.errors import ConfigError, InvalidArgument, ResourceExhausted
 np = pytest.importorskip("numpy")
 numpy_strategies = pytest.importorskip("hypothesis.extra.numpy")
 LONG = 70_000
-CHARACTERS = "w" if sys.version_info >= (3, 13) else "u"
+CHARACTERS = "w"
 
 
 def array_of(element: str, shape: Any = tuple[Any, ...]) -> Any:

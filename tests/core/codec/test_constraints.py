@@ -204,12 +204,7 @@ def test_a_peer_cannot_skip_a_validator_by_making_it_fail(annotation: Any, value
     [
         (datetime, lambda text: datetime.fromisoformat(text.replace("/", "-")), datetime(2020, 1, 1, tzinfo=UTC)),
         (dict[str, int], json.loads, {"a": 1}),
-        pytest.param(
-            bytes,
-            bytes.fromhex,
-            b"a",
-            marks=pytest.mark.skipif(sys.version_info >= (3, 14), reason="fromhex takes bytes too"),
-        ),
+        (bytes, lambda text: text.encode(), b"a"),
         (int, lambda text: int(text, 16), 10),
     ],
 )

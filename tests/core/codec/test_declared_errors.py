@@ -6,7 +6,6 @@ import copy
 import dataclasses
 import datetime as dt
 import pickle
-import sys
 from typing import Any, ClassVar
 
 import attrs
@@ -349,7 +348,6 @@ def test_an_error_with_evaluated_annotations_keeps_all_its_fields() -> None:
     assert (read.color, read.tray, read.missing) == ("red", 3, 20)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier versions evaluate annotations at once")
 def test_the_init_of_an_error_may_name_classes_that_only_type_checkers_know() -> None:
     cls = defined(DEFERRED, "Failed")
     read: Any = arrived(cls(7), codec_that_raises(cls))

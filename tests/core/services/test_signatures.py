@@ -506,8 +506,6 @@ class Wrong:
 
 @pytest.mark.parametrize("is_postponed", [True, False])
 def test_annotations_may_name_what_is_not_defined_yet(is_postponed: bool) -> None:
-    if not is_postponed and sys.version_info < (3, 14):
-        pytest.skip("earlier versions evaluate annotations at once")
     names: dict[str, Any] = {"service": service, "rpc": rpc, "forwarded": forwarded, "__name__": __name__}
     exec(compile(LAZY, "lazy", "exec", dont_inherit=not is_postponed), names)
     assert implementation_of(names["Loose"](), definition_of(names["Loose"]).methods["get"])

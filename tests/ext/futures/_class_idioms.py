@@ -71,7 +71,7 @@ def hints(_):
 print(run(hints, [0]))
 """)
 
-add("type_statements", python=(3, 12))("""
+add("type_statements")("""
 import pydantic
 type Tree = int | list[Tree]
 type Pair[T] = tuple[T, T]
@@ -89,7 +89,7 @@ def unread(n):
 print(run(parse, ['["1", [["2"]]]']), run(unread, [1]))
 """)
 
-add("deferred_annotations", python=(3, 14))("""
+add("deferred_annotations")("""
 import dataclasses, functools, typing
 if typing.TYPE_CHECKING:
     from decimal import Decimal

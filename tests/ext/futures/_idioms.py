@@ -32,7 +32,7 @@ class Idiom(NamedTuple):
     """Whether the result must be the same despite a message."""
     starts_executor: bool = False
     needs: str = "numpy"
-    python: tuple[int, int] = (3, 11)
+    python: tuple[int, int] = (3, 14)
 
 
 IDIOMS = {}

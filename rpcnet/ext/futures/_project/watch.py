@@ -309,16 +309,15 @@ def _wrap_functions(watch: FileWatch) -> None:
         **dict.fromkeys(("rename", "replace"), lambda _, target: (target, Use.WRITE)),
     }
     # Modules may still hold the original `open`, and pickle must be able to find it by name. It stays in `_io`, which
-    # is its `__module__` anyway since Python 3.12.
-    open.__module__ = "_io"
+    # is its `__module__`.
     before_open = None if watch.announcer is None else watch.announcer.before_open
     hooks = {} if watch.announcer is None else watch.announcer.hooks_of_os
     vars(builtins)["open"] = vars(io)["open"] = _Watched(io, "open", opened, watch, before_open)
     # If the host needs no watching, only the functions for which the mirror has a hook are wrapped.
     for name in {*hooks, *of_os} if watch.is_needed else hooks:
         vars(os)[name] = _Watched(os, name, of_os.get(name), watch, hooks.get(name))
-    if sys.version_info >= (3, 13) and watch.is_needed:
-        # In these versions, `Path.glob` saves the original functions of `os` at import, and so bypasses the wrappers.
+    if watch.is_needed:
+        # `Path.glob` saves the original functions of `os` at import, and so bypasses the wrappers.
         glob = _Watched(Path, "glob", _globbed, watch)
         setattr(Path, "glob", functools.wraps(Path.glob)(lambda *args, **kwargs: glob(*args, **kwargs)))  # noqa: B010, PLW0108 - a method
 

@@ -1,6 +1,6 @@
 """How to pickle the parts of ordinary scripts that cloudpickle rejects or changes.
 
-These are slots, enums, pydantic models, code objects, ``singledispatch`` and ``cached_property``. ``picklers.py`` calls
+These are slots, enums, pydantic models, code objects and ``singledispatch``. ``picklers.py`` calls
 the reducers of this file, which return what ``__reduce__`` would. They create an empty object first, and set its state
 afterwards, so that the state can refer to the object itself.
 """
@@ -197,15 +197,9 @@ def _set_dispatch_state(function: Any, state: tuple[dict[type, Any], dict[str, A
         function.register(cls, implementation)
 
 
-def _cached_property(value: Any) -> Reduced:
-    """Reduce a ``cached_property`` without its lock, which it has before Python 3.12, and which cannot be pickled."""
-    return type(value), (value.func,), {name: item for name, item in vars(value).items() if name != "lock"}
-
-
 BY_TYPE: dict[type, Callable[[Any], Reduced]] = {
     PosixPath: paths.reduce_path,
     CodeType: _code,
-    functools.cached_property: _cached_property,
     **type_hints.REDUCERS,
 }
 """The reducers for the instances of exactly these types."""
