@@ -6,10 +6,10 @@ import os
 import select
 import shutil
 import signal
-import site
 import socket
 import subprocess
 import sys
+import sysconfig
 import threading
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -17,7 +17,6 @@ from pathlib import Path
 import pytest
 from _shop import PATIENCE, Shop, server
 
-import rpcnet
 from rpcnet.ext.sync._threads import _RecordingEnvironment
 
 HERE = Path(__file__).parent
@@ -222,12 +221,11 @@ application = print
     [("--master", "--lazy-apps"), ("--processes 2", "--lazy-apps"), ("--master --lazy-apps", "42"), ("", "42")],
 )
 def test_a_call_before_uwsgi_forks_names_the_option_that_it_needs(address, options, outcome):
-    program = shutil.which("uwsgi_python{}{}".format(*sys.version_info))
+    program = shutil.which("pyuwsgi", path=sysconfig.get_path("scripts"))
     if program is None:
-        pytest.skip("needs Debian's uwsgi-plugin-python3, for this version of Python")
+        pytest.skip("needs pyuwsgi, from the extra 'interop'")
     command = [program, "--http-socket", "127.0.0.1:0", "--enable-threads", "--need-app", "--eval", UWSGI_APPLICATION]
-    paths = os.pathsep.join([str(Path(rpcnet.__file__).parent.parent), *site.getsitepackages()])
-    with started([*command, *options.split()], ADDRESS=address, PYTHONPATH=paths) as process:
+    with started([*command, *options.split()], ADDRESS=address) as process:
         said = next((line for line in process.stdout if line.startswith("outcome")), None)
         assert outcome in (said or process.stderr.read())
 
