@@ -133,10 +133,8 @@ site: $(VENV)/.installed-docs ## Build the documentation site; warnings are erro
 bench: prepare $(VENV)/.installed-bench ## Compare rpcnet with other libraries
 	$(BIN)/python benchmarks/bench.py $(ARGS)
 
-# The counts depend on the build of Python. If CI has given .venv another one, the machine's own runs with its packages.
-COUNTED = $(if $(wildcard $(VENV)/python-optimized),PYTHONPATH=.:$(wildcard $(VENV)/lib/python*/site-packages) $(PYTHON),$(BIN)/python)
 bench-stable: prepare ## Count the instructions of calls, and compare them with the baseline
-	$(COUNTED) benchmarks/stable.py $(ARGS)
+	$(BIN)/python benchmarks/stable.py $(ARGS)
 
 campaign: $(VENV)/.installed ## Run random clusters, faults and loads for an hour
 	PYTHONPATH=tests $(BIN)/python -m campaign.run $(ARGS)

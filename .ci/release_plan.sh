@@ -11,7 +11,7 @@ in_background=(pythons extras)
 in_foreground=(ssh slurm lowest newest spawned macos coverage manual)
 of_every_release=("${at_first[@]}" "${in_background[@]}" "${in_foreground[@]}")
 by_subject=(compare net large aioquic simulations windows torch dashboard integrations log_export benchmarks deploy)
-on_request=(exhaustive combinations other_pythons all_spawned)
+on_request=(exhaustive combinations all_spawned)
 
 # A release needs a step of `by_subject` if one of these paths has changed since the last release. They include the
 # step's own tests, and are patterns for git.
@@ -28,8 +28,7 @@ declare -A subject_of=(
     [torch]="rpcnet/ext/torch.py examples/chat_model tests/ext/test_torch_tensors.py tests/e2e/test_chat_model.py"
     [dashboard]="rpcnet/_dashboard tests/dashboard"
     [integrations]="rpcnet/ext/sync rpcnet/_handlers/threads deploy tests/processes/test_django_recipe.py
-        tests/benchmarks/test_overload_benchmark.py tests/deploy/test_deploy_files.py
-        tests/ext/sync/test_blocking_programs.py"
+        tests/benchmarks/test_overload_benchmark.py tests/deploy/test_deploy_files.py"
     [log_export]="rpcnet/ext/opentelemetry rpcnet/_util/*log*.py tests/e2e/test_auto_instrumentation.py"
     [benchmarks]="benchmarks tests/benchmarks"
     [deploy]="deploy rpcnet/cli/_serving.py rpcnet/cli/_metrics.py rpcnet/cli/_first_process.py rpcnet/cli/_hangup.py

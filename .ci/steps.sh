@@ -90,14 +90,21 @@ unpack_programs() {
     done
 }
 
-# use_optimized_python: if python3 was compiled without profile-guided optimization, as by pyenv, create .venv with the
-# same minor version from conda-forge, which runs the tests faster. Without micromamba, nothing changes.
-use_optimized_python() {
-    local version prefix=$PWD/.venv/python-optimized
-    [ ! -e .venv/bin/python ] && [ -z "${PYTHON:-}" ] && command -v micromamba >/dev/null || return 0
-    version=$(python3 -c 'import sys, sysconfig
-print(sysconfig.get_python_version())
-sys.exit(sys.version_info < (3, 11) or "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS"))') || return 0
-    micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "python=$version" || return 0
-    make .venv/bin/pip PYTHON="$prefix/bin/python"
+# unpack_cpython_suite: put CPython's own tests where tests/ext/futures/test_executor_suites.py finds them.
+# conda-forge's Python lacks them, and only Debian 14 (forky) has a package for this version. apt gets lists of its own
+# for that release, so that the machine's sources stay as they are.
+cpython_suite=.venv/cpython-suite-$(cat .python-version)
+unpack_cpython_suite() {
+    local version=${cpython_suite##*-} apt=$records/cpython-suite mirror
+    [ ! -d "$cpython_suite" ] || return 0
+    can_install || { echo "CPython's tests could not be installed"; return 0; }
+    # shellcheck disable=SC2016
+    mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
+    local options=(-o Dir::Etc::SourceList=/dev/null -o "Dir::Etc::SourceParts=$apt/sources"
+        -o "Dir::State::Lists=$apt/lists" -o "Dir::Cache=$apt")
+    mkdir -p .venv "$apt"/{sources,lists/partial} &&
+        echo "deb [target=Packages] $mirror forky main" >"$apt/sources/forky.list" &&
+        (cd "$apt" && apt-get "${options[@]}" update && apt-get "${options[@]}" download "libpython$version-testsuite" &&
+            dpkg-deb --extract ./*.deb files) >/dev/null &&
+        mv "$apt/files/usr/lib/python$version/test" "$cpython_suite"
 }

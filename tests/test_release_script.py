@@ -44,6 +44,7 @@ pytestmark = [
 def run(tmp_path):
     """Run commands in a directory with the real scripts and short targets, where nothing can be installed."""
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+    shutil.copy(ROOT / ".python-version", tmp_path)
     (tmp_path / "Makefile").write_text("test-aioquic test-torch:\n\ttest -z '$(FAIL)' # $@\n")
     (tmp_path / "bin").mkdir()
     for name in PROGRAMS:
@@ -179,7 +180,7 @@ def test_a_named_step_runs_alone_and_decides_the_exit_code(run):
 
 def test_variables_of_the_shell_do_not_choose_the_tests_of_a_step(run, tmp_path):
     (tmp_path / "Makefile").write_text("test-log-export:\n\t@env\n")
-    chosen = dict.fromkeys(("ARGS", "NEWEST_PYTHON", "PYTEST_ADDOPTS", "RPCNET_ENGINE", "OTHER"), "chosen")
+    chosen = dict.fromkeys(("ARGS", "PYTEST_ADDOPTS", "RPCNET_ENGINE", "OTHER"), "chosen")
     assert re.findall(r"(\w+)=chosen", run(".ci/release", "log_export", **chosen).stdout) == ["OTHER"]
 
 

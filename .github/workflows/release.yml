@@ -17,10 +17,13 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - name: Compare the tag with the version
         if: github.ref_type == 'tag'
         run: grep --fixed-strings "\"${GITHUB_REF_NAME#v}\"" rpcnet/_version.py
-      - run: pipx run build
+      - run: pipx run --python python build
         env:
           RPCNET_BUILD_ENGINE: "off"
       - uses: actions/upload-artifact@v4
@@ -46,8 +49,9 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - run: rustup update stable --no-self-update  # the runner's Rust may be older than the engine needs
       - name: Build the wheel, and run the README's example on its engine
-        run: pipx run cibuildwheel==4.4.0 --only cp311-${{ matrix.system }} --config-file .github/cibuildwheel.toml
+        run: pipx run cibuildwheel==4.4.0 --only cp314-${{ matrix.system }} --config-file .github/cibuildwheel.toml
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.system }}

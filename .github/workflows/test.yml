@@ -26,7 +26,8 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
+      - run: rustup update stable --no-self-update  # the runner's Rust may be older than the engine needs
       - run: make check
       - run: make test test-medium
         if: ${{ !cancelled() }}

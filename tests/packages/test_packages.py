@@ -1,6 +1,6 @@
 """The packages as users get them: on the oldest and the newest Python, with each extra alone, and their types.
 
-Run by `make test-pythons`; `ARGS=--release` adds the versions between. What is missing here is skipped, and named.
+Run by `make test-pythons`. What is missing here is skipped, and named.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ ONE_BUILD = {
 }
 """Installs from the sources share the compiled dependencies, and do not optimise. Only `make wheels` does."""
 WITHOUT_RUST = {"PATH": os.pathsep.join(each for each in os.get_exec_path() if not shutil.which("cargo", path=each))}
-VERSIONS = ("3.11", *(pytest.param(version, marks=pytest.mark.exhaustive) for version in ("3.12", "3.13")), "3.14")
+VERSIONS = ("3.14", "3.15")
 NOT_FOR_USERS = {"dev", "bench", "fuzz", "docs", "release", "interop", "media", "embeddings", "chat-model", "shop"}
 """The extras for work on rpcnet, and for its examples."""
 EXTRAS = {

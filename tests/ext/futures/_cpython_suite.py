@@ -3,17 +3,33 @@
 The package ``test`` must be on the path. Nothing of it is copied: each class there is a mixin, which gets our executor.
 """
 
+import functools
 import multiprocessing
+import os
 import sys
+import time
 import unittest
 
-from test import test_concurrent_futures as suite
+from test.test_concurrent_futures import (
+    executor,
+    test_as_completed,
+    test_deadlock,
+    test_init,
+    test_process_pool,
+    test_shutdown,
+    test_wait,
+    util,
+)
 
 from rpcnet.ext.futures import ClusterExecutor
 
+MODULES = (executor, test_as_completed, test_deadlock, test_init, test_process_pool, test_shutdown, test_wait)
 _INSIDE = "reads private attributes of ProcessPoolExecutor"
 _LOADING = "expects a broken pool; here only the task fails, with the error of loading its value"
+_FORCED = "needs terminate_workers() or kill_workers(), which only ProcessPoolExecutor has"
 EXCEPTIONS = {
+    "ExecutorTest.test_map_buffersize_type_validation": "expects a TypeError; here every bad option is a ConfigError",
+    "ExecutorTest.test_map_buffersize_value_validation": "expects the standard library's wording of the ValueError",
     "ProcessPoolShutdownTest": f"each of its own tests {_INSIDE}",
     "ProcessPoolExecutorTest.test_max_workers_too_large": "is about Windows, which has no worker processes",
     "ProcessPoolExecutorTest.test_killed_child": f"{_INSIDE}, and expects a crash to break the pool for good",
@@ -23,13 +39,26 @@ EXCEPTIONS = {
     "ProcessPoolExecutorTest.test_idle_process_reuse_multiple": f"{_INSIDE}; all workers start with the executor",
     "ProcessPoolExecutorTest.test_max_tasks_per_child": _INSIDE,
     "ProcessPoolExecutorTest.test_max_tasks_per_child_defaults_to_spawn_context": _INSIDE,
+    "ProcessPoolExecutorTest.test_broken_process_pool_traceback": _INSIDE,
+    "ProcessPoolExecutorTest.test_shutdown_no_wait_max_tasks_gh119592": _INSIDE,
+    "ProcessPoolExecutorTest.test_gc_during_max_tasks_worker_exit_gh152967": _INSIDE,
+    "ProcessPoolExecutorTest.test_force_shutdown_during_max_tasks_worker_exit": _INSIDE,
+    "ProcessPoolExecutorTest.test_failed_worker_replacement_breaks_pool": _INSIDE,
+    "ProcessPoolExecutorTest.test_python_finalization_error": "makes a thread of ProcessPoolExecutor fail to start",
+    "ProcessPoolExecutorTest.test_terminate_workers": _FORCED,
+    "ProcessPoolExecutorTest.test_kill_workers": _FORCED,
+    "ProcessPoolExecutorTest.test_force_shutdown_workers": _FORCED,
+    "ProcessPoolExecutorTest.test_force_shutdown_workers_invalid_op": _FORCED,
+    "ProcessPoolExecutorTest.test_force_shutdown_workers_dead_workers": _FORCED,
+    "ProcessPoolExecutorTest.test_force_shutdown_workers_not_started_yet": _FORCED,
+    "ProcessPoolExecutorTest.test_force_shutdown_workers_stops_pool": _FORCED,
     "ExecutorDeadlockTest.test_exit_at_task_unpickle": _LOADING,
     "ExecutorDeadlockTest.test_error_at_task_unpickle": _LOADING,
     "ExecutorDeadlockTest.test_error_during_result_unpickle_in_result_handler": _LOADING,
     "ExecutorDeadlockTest.test_exit_during_result_unpickle_in_result_handler": _LOADING,
     "ExecutorDeadlockTest.test_shutdown_deadlock_pickle": _INSIDE,
 }
-"""The tests that are left out, with the reason. The generic classes have none."""
+"""The tests that are left out, with the reason."""
 KEEP_THEIR_EXECUTOR = ("ExecutorTest", "WaitTests", "AsCompletedTests")
 """Their tests share one executor until a test shuts it down, which saves most of the CPU time."""
 
@@ -45,9 +74,17 @@ class Executor(ClusterExecutor):
         return self._dispatcher.broken
 
 
-class OwnExecutor(suite.ExecutorMixin):
+@functools.cache
+def event_manager():
+    return multiprocessing.get_context("spawn").Manager()
+
+
+class OwnExecutor(util.ExecutorMixin):
     executor_type = Executor
     worker_count = 2
+
+    def create_event(self):
+        return event_manager().Event()
 
 
 class WithContext(OwnExecutor):
@@ -55,9 +92,9 @@ class WithContext(OwnExecutor):
         return multiprocessing.get_context("spawn")
 
 
-def pid_with_suite():
-    suite.time.sleep(0.05)  # so that the next task goes to another worker
-    return suite.os.getpid()
+def pid_after_importing(modules):
+    time.sleep(0.05)  # so that the next task goes to another worker
+    return os.getpid()
 
 
 class SharedExecutor(OwnExecutor):
@@ -69,13 +106,13 @@ class SharedExecutor(OwnExecutor):
             # The tests depend on times, and the first task of each worker takes seconds to import their module.
             pids = set()
             while len(pids) < self.worker_count:
-                futures = [self.shared.submit(pid_with_suite) for _ in range(2 * self.worker_count)]
+                futures = [self.shared.submit(pid_after_importing, MODULES) for _ in range(2 * self.worker_count)]
                 pids.update(each.result() for each in futures)
         self.executor = SharedExecutor.shared
 
     def tearDown(self):
         while self.executor._dispatcher._calls:
-            suite.time.sleep(0.01)
+            time.sleep(0.01)
 
 
 def with_our_executor(run):
@@ -91,7 +128,7 @@ def with_our_executor(run):
 
 
 def tests_of(name):
-    mixin = getattr(suite, name)
+    mixin = next(getattr(module, name) for module in MODULES if hasattr(module, name))
     kind = SharedExecutor if name in KEEP_THEIR_EXECUTOR else WithContext
     case = type(name, (mixin, kind, unittest.TestCase), {})
     own = [each for each in vars(mixin) if each.startswith("test_")]
@@ -100,7 +137,7 @@ def tests_of(name):
 
 
 if __name__ == "__main__":
-    suite.assert_python_ok = with_our_executor(suite.assert_python_ok)
+    test_shutdown.assert_python_ok = with_our_executor(test_shutdown.assert_python_ok)
     tests = unittest.TestSuite(test for name in sys.argv[1:] for test in tests_of(name))
     result = unittest.TextTestRunner(verbosity=2).run(tests)
     sys.exit(not result.wasSuccessful() or bool(result.skipped))

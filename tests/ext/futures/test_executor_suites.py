@@ -35,18 +35,21 @@ def run(directory, *arguments, path):
 @pytest.mark.parametrize(
     ("classes", "least"),
     [
-        ("ExecutorTest WaitTests AsCompletedTests", 22),
-        pytest.param("ExecutorShutdownTest InitializerMixin FailingInitializerMixin", 8, marks=pytest.mark.release),
-        pytest.param("ProcessPoolExecutorTest ExecutorDeadlockTest", 12, marks=pytest.mark.release),
+        ("ExecutorTest WaitTests AsCompletedTests", 30),
+        pytest.param("ExecutorShutdownTest InitializerMixin FailingInitializerMixin", 9, marks=pytest.mark.release),
+        pytest.param("ProcessPoolExecutorTest ExecutorDeadlockTest", 15, marks=pytest.mark.release),
     ],
 )
 def test_cpythons_tests_of_executors_pass(classes, least, tmp_path):
-    version = sysconfig.get_python_version()
-    places = [Path(sysconfig.get_path("stdlib"), "test"), Path(f"/usr/lib/python{version}/test")]
-    found = [place for place in places if (place / "test_concurrent_futures.py").exists()]
-    if not found:
-        pytest.skip("needs CPython's test/test_concurrent_futures.py, as in Debian 12's libpython3.11-testsuite")
-    (tmp_path / "test").symlink_to(found[0])
+    # Many builds of Python have only the helpers of the package `test`, and Debian's package has only the rest.
+    unpacked = HERE.parents[2] / ".venv" / f"cpython-suite-{sysconfig.get_python_version()}"
+    installed = Path(sysconfig.get_path("stdlib"), "test")
+    parts = {part.name: part for part in (*unpacked.glob("*"), *installed.glob("*"))}
+    if "test_concurrent_futures" not in parts:
+        pytest.skip("needs CPython's test/test_concurrent_futures, which .ci/run unpacks")
+    (tmp_path / "test").mkdir()
+    for name, part in parts.items():
+        (tmp_path / "test" / name).symlink_to(part)
     output = run(tmp_path, HERE / "_cpython_suite.py", *classes.split(), path=tmp_path)
     assert int(re.search(r"Ran (\d+) tests", output)[1]) >= least
 
