@@ -1,9 +1,9 @@
 # rpcnet in an image: docker build -f deploy/Dockerfile -t rpcnet .
 # Build your application on top of it: FROM rpcnet, COPY shop.py ., CMD ["run", "shop:Shop"]
-FROM rust:1-slim AS rust
+FROM rust:1.100-slim AS rust
 
 # The native engine needs Rust and a C compiler, which stay in this stage.
-FROM python:3.13 AS build
+FROM python:3.15 AS build
 COPY --from=rust /usr/local/cargo /usr/local/cargo
 COPY --from=rust /usr/local/rustup /usr/local/rustup
 ENV CARGO_HOME=/usr/local/cargo RUSTUP_HOME=/usr/local/rustup PATH=/usr/local/cargo/bin:$PATH
@@ -16,7 +16,7 @@ RUN mkdir -p rpcnet/_net/quic && python hatch_build.py && python -m venv /opt/rp
 COPY . .
 RUN /opt/rpcnet/bin/pip install --no-cache-dir --constraint constraints.txt '.[cli,dns,gateway,prometheus]'
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 COPY --from=build /opt/rpcnet /opt/rpcnet
 RUN /opt/rpcnet/bin/rpcnet --version
 RUN useradd --uid 10001 --create-home --home-dir /app rpcnet

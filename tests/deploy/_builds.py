@@ -43,7 +43,7 @@ def follow(recipe, folder, environment):
 
 def build_images(cache):
     """Build the images rpcnet, jobs:1 and jobs:2, and return the variables with which buildah finds them."""
-    require("buildah", "rustc")
+    require("buildah", "micromamba", "rustc")
     folder, settings = cache / "images", cache / "storage.conf"
     settings.write_text(f'[storage]\ndriver = "overlay"\ngraphroot = "{folder}/store"\nrunroot = "{folder}/run"\n')
     environment = {

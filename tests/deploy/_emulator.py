@@ -65,7 +65,9 @@ def booted(parts, images, folder):
     with sandbox(folder, images) as box:
         box.run(["mkdir", "/run/files"])
         box.run(["cp", "-r", DEPLOY, HERE / "app", "/run/files"])
-        box.run('cp -a "$(buildah mount "$(buildah from --pull-never rpcnet)")/opt/rpcnet" /run/files/venv')
+        image = box.run('buildah mount "$(buildah from --pull-never rpcnet)"')
+        box.run(["cp", "-a", f"{image}/opt/rpcnet", "/run/files/venv"])
+        box.run(["cp", "-a", f"{image}/usr/local/python", "/run/files/python"])
         box.run("buildah push --quiet jobs:1 docker-archive:/run/files/jobs.tar:jobs:1")
         box.run("mkfs.ext4 -q -d /run/files /run/files.img 2G")
         box.run(f"ip tuntap add tap0 mode tap; ip address add {ADDRESS}/24 dev tap0; ip link set tap0 up")
@@ -79,5 +81,5 @@ def booted(parts, images, folder):
         qemu, machine = box.start("qemu", command), Machine(box, parts / "key")
         wait_for(lambda: qemu.poll() is not None or machine.succeeds("true"), "the machine", interval=3)
         assert qemu.poll() is None, box.log("qemu") + box.log("console")[-4000:]
-        machine.run("mount /dev/vdb /mnt")
+        machine.run("mount /dev/vdb /mnt; mount --bind /mnt/python /usr/local/python")
         yield machine
