@@ -1,14 +1,14 @@
 //! The loads `unary`, `connections` and `idle` of `loads.py`. Every answer is compared with the request.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use rpcnet::{RpcClient, RpcConfig};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 use tokio::{task::JoinSet, time::sleep};
 
-use crate::{usage, Result};
+use crate::{Result, usage};
 
 const WARM_UP: Duration = Duration::from_secs(1);
 

@@ -1,9 +1,9 @@
 //! An echo server that also reports what it uses.
 
 use rpcnet::{RpcConfig, RpcError, RpcServer};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use crate::{usage, Result};
+use crate::{Result, usage};
 
 pub async fn serve(settings: &Value) -> Result<()> {
     let directory = settings["directory"].as_str().ok_or("no directory")?;
