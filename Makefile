@@ -156,16 +156,11 @@ test-net: prepare ## Test real faults on hosts in network namespaces
 	$(BIN)/python -m pytest -n 2 $(PARALLEL) $(ARGS) || [ $$? = 5 ]
 	$(BIN)/python -m pytest $(NET) $(addprefix --ignore=,$(NET)/test_real_networks.py $(PARALLEL)) $(ARGS) || [ $$? = 5 ]
 
-# Each version is installed in a folder that precedes .venv on the path.
 # If the native engine is installed, the other targets use aioquic only where a test asks for it.
-AIOQUIC := 1.7.0 1.10.0
 QUIC_TESTS = $(shell find tests -name 'test_quic*.py' -o -name test_early_calls.py -o -name test_resumption.py \
 	-o -name test_streams.py -o -name test_two_way.py -o -name 'test_hostile*.py' -o -name 'test_bad_*.py')
-test-aioquic: $(addprefix test-aioquic-,$(AIOQUIC)) ## Test the oldest and the newest supported aioquic
-test-aioquic-%: $(VENV)/.installed
-	$(PIP) --no-deps --upgrade --target $(VENV)/aioquic-$* aioquic==$*
-	PYTHONPATH=$(VENV)/aioquic-$* $(BIN)/python -c 'import aioquic; assert aioquic.__version__ == "$*", aioquic'
-	RPCNET_ENGINE=aioquic PYTHONPATH=$(VENV)/aioquic-$* $(PYTEST) $(QUIC_TESTS) $(ARGS)
+test-aioquic: $(VENV)/.installed ## Run all tests of connections on aioquic
+	RPCNET_ENGINE=aioquic $(PYTEST) $(QUIC_TESTS) $(ARGS)
 
 test-uncapped: prepare ## Try the newest Trio, aioquic and cloudpickle, beyond their upper bounds
 	rm -rf $(VENV)/uncapped
@@ -223,7 +218,13 @@ $(VENV)/.installed-demo: pyproject.toml $(CONSTRAINTS) | $(BIN)/pip
 	$(INSTALL) '.[cli]'
 	@touch $@
 
-$(VENV)/.installed: pyproject.toml $(CONSTRAINTS) | $(BIN)/pip
+# The last release needs these packages instead of, or besides, those in .venv: see tests/test_released_api.py.
+$(VENV)/last-release/.installed: Makefile | $(BIN)/pip
+	rm -rf $(@D)
+	$(PIP) --no-deps --target $(@D) aioquic==1.9.3 service-identity==26.1.0
+	@touch $@
+
+$(VENV)/.installed: pyproject.toml $(CONSTRAINTS) | $(BIN)/pip $(VENV)/last-release/.installed
 	@echo "Installing the packages that the tests need."
 	$(INSTALL) '.[dev]'
 	@touch $@

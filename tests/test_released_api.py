@@ -5,7 +5,9 @@ from __future__ import annotations
 import inspect
 import io
 import re
+import shutil
 import subprocess
+import sys
 import tarfile
 import tomllib
 from contextlib import suppress
@@ -39,12 +41,17 @@ DELIBERATE = {
 """Accepted incompatible changes since a release, each with the reason."""
 LAST_RELEASE = [pytest.param(RELEASES[-1], marks=pytest.mark.slow)]
 """The parameters of a test that runs the last release."""
+OLDER_PACKAGES = ROOT / ".venv" / "last-release"
+"""Where the Makefile installs the packages that the last release needs in other versions than this checkout."""
 
 
 def unpack_release(release: str, folder: Path, *, will_run: bool = True) -> None:
     """Write the package of a release to a folder.
 
-    Skips the test if this copy has no history of it, or if it is to run and does not support an installed package.
+    If the release is to run and does not support an installed package, the folder also gets links to the packages in
+    ``OLDER_PACKAGES``. So every process that finds the release on its path finds these packages too.
+
+    Skips the test if this copy has no history of the release, or if the release supports neither version of a package.
     """
     command = ["git", "-C", ROOT, "archive", release, "rpcnet", "pyproject.toml"]
     try:
@@ -59,15 +66,42 @@ def unpack_release(release: str, folder: Path, *, will_run: bool = True) -> None
     for needed in map(Requirement, project["dependencies"] if will_run else ()):
         with suppress(metadata.PackageNotFoundError):  # the test then fails if it needs the package
             if not needed.specifier.contains(installed := metadata.version(needed.name), prereleases=True):
-                pytest.skip(f"release {release} needs {needed}, but {installed} is installed")
+                if not has_older_package(needed):
+                    pytest.skip(f"release {release} needs {needed}, but {installed} is installed")
+                link_older_packages(folder)
+
+
+def has_older_package(needed: Requirement) -> bool:
+    assert OLDER_PACKAGES.is_dir(), f"{OLDER_PACKAGES} is missing: run `make prepare`"
+    found = metadata.distributions(name=needed.name, path=[str(OLDER_PACKAGES)])
+    return any(needed.specifier.contains(distribution.version) for distribution in found)
+
+
+def link_older_packages(folder: Path) -> None:
+    for package in OLDER_PACKAGES.glob("[!.]*"):
+        with suppress(FileExistsError):
+            (folder / package.name).symlink_to(package, target_is_directory=True)
+
+
+def remove_release(folder: Path) -> None:
+    """Remove the package from a folder, with the links that ``unpack_release`` has made."""
+    shutil.rmtree(folder / "rpcnet", ignore_errors=True)
+    for package in OLDER_PACKAGES.glob("[!.]*"):
+        (folder / package.name).unlink(missing_ok=True)
 
 
 def test_a_release_only_runs_within_the_bounds_of_its_dependencies(tmp_path, monkeypatch):
     unpack_release(RELEASES[-1], tmp_path)
     version = metadata.version
-    monkeypatch.setattr(metadata, "version", lambda name: "1.99.0" if name == "aioquic" else version(name))
-    with pytest.raises(pytest.skip.Exception, match=r"needs aioquic.*1\.99\.0 is installed"):
+    monkeypatch.setattr(metadata, "version", lambda name: "1.99.0" if name == "trio" else version(name))
+    with pytest.raises(pytest.skip.Exception, match=r"needs trio.*1\.99\.0 is installed"):
         unpack_release(RELEASES[-1], tmp_path)
+
+
+def test_a_release_runs_with_an_aioquic_that_it_supports(tmp_path):
+    unpack_release(RELEASES[-1], tmp_path)
+    program = "import aioquic, rpcnet._net.quic.python_engine.engine; print(aioquic.__version__)"
+    assert subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True) == "1.9.3\n"
 
 
 def is_field(member: griffe.Object | griffe.Alias) -> bool:

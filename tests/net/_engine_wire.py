@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 from random import Random
 
 import attrs
-from aioquic import buffer
 from aioquic.quic.connection import QuicConnection
 from aioquic.quic.events import (
     ConnectionTerminated,
@@ -31,15 +30,6 @@ CLIENT: Address = ("10.0.0.1", 7946)
 SERVER: Address = ("10.0.0.2", 7946)
 LATENCY = 0.002
 _SHORTEST_SLEEP = 0.0001  # a timer may be due again at the same time because of rounding
-
-
-def new_writer():
-    """Return a buffer to write to; from aioquic 1.10 on, that is a class of its own."""
-    return buffer.BufferWriter() if hasattr(buffer, "BufferWriter") else buffer.Buffer(capacity=8192)
-
-
-def bytes_of(writer) -> bytes:
-    return bytes(getattr(writer, "data", writer))
 
 
 @functools.cache
@@ -230,4 +220,5 @@ def check_accounts(engine: Engine) -> None:
         wants_control = stream.sender.reset_pending or stream.receiver.stop_pending
         assert not wants_control or stream.stream_id in table.controls
         assert not stream.owes_limit or stream.stream_id in table.limits
+    assert table.out_of_order == sum(stream.receiver.out_of_order for stream in streams)
     assert set(table) >= {*table.controls, *table.limits}

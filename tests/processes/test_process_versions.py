@@ -14,7 +14,7 @@ from _pools import command, connected, is_running, needs_workers, until
 import rpcnet
 from rpcnet._handlers.processes.app_metrics import Family
 from rpcnet._processes.logs import pickled
-from test_released_api import RELEASES, unpack_release
+from test_released_api import RELEASES, remove_release, unpack_release
 
 pytestmark = [needs_workers, pytest.mark.slow]
 APP = """
@@ -36,7 +36,7 @@ class Echo:
 
 
 def install(release, directory):
-    shutil.rmtree(directory / "rpcnet", ignore_errors=True)
+    remove_release(directory)
     if release == "current":
         shutil.copytree(Path(rpcnet.__file__).parent, directory / "rpcnet")
     else:

@@ -576,7 +576,7 @@ class EndpointIdentity[C]:
         """
         ticket = link.ticket if link.engine.is_resumed else None  # A ticket that TLS has not accepted proves nothing.
         shown = tuple(link.engine.peer_chain)
-        if not shown and ticket is not None:  # aioquic does not keep the certificates behind a ticket
+        if not shown and ticket is not None:  # an aioquic server does not restore the certificates of a ticket
             shown = ticket.verified.chain
         process = self._verify(shown)
         if link.is_client:

@@ -90,9 +90,10 @@ def _unpacked(name: str, cache: Path) -> tuple[str, Path]:
         for engine in (ROOT / "rpcnet/_net/quic").glob("_native*"):
             if engine.suffix in {".so", ".pyd"}:
                 shutil.copy(engine, fresh / "rpcnet/_net/quic")
+        directory = cache / f"package-{commit}"
         with suppress(OSError):  # an earlier copy has its bytecode, and another process may be using it
-            fresh.rename(cache / commit)
-    return commit, cache / commit
+            fresh.rename(directory)
+    return commit, directory
 
 
 @contextmanager

@@ -147,6 +147,23 @@ def test_rejected_early_data_is_reported_as_lost_and_can_be_sent_again() -> None
 
 
 @only_aioquic
+def test_early_data_is_lost_if_the_server_asks_for_another_key_share(monkeypatch: pytest.MonkeyPatch) -> None:
+    pair = met()
+    send_hello = tls.Context._client_send_hello
+
+    def without_a_share_for_x25519(context: tls.Context, output: object) -> None:
+        context._supported_groups = [tls.Group.SECP256R1, tls.Group.SECP384R1, tls.Group.X25519]
+        send_hello(context, output)
+
+    monkeypatch.setattr(tls.Context, "_client_send_hello", without_a_share_for_x25519)
+    link, client = dial(pair)
+    pair.run(1)
+    assert link.engine.tls.hello_retry_requested
+    assert client.log == [("early", None), ("lost",), ("ready", "b"), ("data", 0, ANSWER, True)]
+    assert pair.accepted[-1].log == [("ready", "a"), ("data", 0, QUESTION, True)]
+
+
+@only_aioquic
 def test_lost_early_data_is_not_resent_automatically() -> None:
     pair = met()
     pair.restart_server()

@@ -26,7 +26,7 @@ import rpcnet._net.quic.python_engine.fast
 from rpcnet._net.quic.python_engine.engine import Engine
 from rpcnet._net.quic.python_engine.fast_packets import PacketKeys, RenewableKeys
 from rpcnet._net.quic.python_engine.fast_recovery import Recovery
-from rpcnet._net.quic.python_engine.fast_streams import GRANTS_BY_DELIVERY, StreamReceiver, StreamSender
+from rpcnet._net.quic.python_engine.fast_streams import StreamReceiver, StreamSender
 
 MEGABYTE = 1 << 20
 _FOLDER = Path(rpcnet._net.quic.python_engine.fast.__file__).parent
@@ -359,7 +359,7 @@ def test_lost_bytes_are_resent_before_new_ones() -> None:
     assert wire.heard[1][stream_id].data == bytes(8000) + b"new"
 
 
-# --- differences between versions of aioquic
+# --- where rpcnet departs from aioquic
 
 
 @pytest.mark.slow
@@ -377,8 +377,7 @@ def test_a_long_transfer_continues_with_constant_flow_control_credit() -> None:
     streams = [send(wire, 0, bytes(600_000)) for _ in range(3)]
     wire.run(20)
     assert [len(wire.heard[1][stream_id].data) for stream_id in streams] == [600_000] * 3
-    if GRANTS_BY_DELIVERY:
-        assert most == 100_000
+    assert most == 100_000
 
 
 def test_resetting_incomplete_streams_leaves_nothing_behind() -> None:
@@ -425,6 +424,99 @@ def test_the_number_of_remembered_gaps_is_limited() -> None:
         receiver.handle_frame(QuicStreamFrame(data=b"x", offset=offset))
     with pytest.raises(QuicConnectionError, match="too many gaps"):
         receiver.handle_frame(QuicStreamFrame(data=b"x", offset=2050))
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_overlapping_and_repeated_frames_in_any_order_deliver_each_byte_once(seed: int) -> None:
+    rng = Random(seed)
+    content = rng.randbytes(3000)
+    wire = Wire()
+    _, server = engines(wire)
+    stream_id = send(wire, 0, content[:1], end=False)
+    wire.run(0.1)
+    receiver = server._streams[stream_id].receiver
+    starts = [*range(0, len(content), 5), *rng.choices(range(len(content)), k=200)]
+    rng.shuffle(starts)
+    starts.sort(key=lambda start: start < 100)  # so that the first gaps close while there are many others
+    delivered = content[:1]
+    ends = 0
+    most_parts = 0
+    for start in starts:
+        stop = min(start + rng.randint(5, 9), len(content))
+        event = receiver.handle_frame(QuicStreamFrame(data=content[start:stop], offset=start, fin=stop == len(content)))
+        if event is not None:
+            delivered += event.data
+            ends += event.end_stream
+        most_parts = max(most_parts, len(receiver._chunks))
+        assert server._table.out_of_order == receiver.highest_offset - len(delivered)
+    assert most_parts > 100  # beyond aioquic's own limit
+    assert (delivered, ends) == (content, 1)
+
+
+def test_a_frame_that_closes_one_of_many_gaps_is_delivered_immediately() -> None:
+    wire = Wire("server")
+    stream_id = send(wire, 0, b"x", end=False)
+    wire.run(0.1)
+    receiver = wire.server._streams[stream_id].receiver
+    for offset in range(2, 400, 2):
+        assert receiver.handle_frame(QuicStreamFrame(data=b"z", offset=offset)) is None
+    frame = QuicStreamFrame(data=b"xy", offset=0)
+    assert receiver.handle_frame(frame).data == b"yz"
+    assert receiver.handle_frame(frame) is None
+
+
+def test_a_reset_that_overtakes_its_data_leaves_nothing_behind() -> None:
+    wire = Wire("server")
+    stream_id = wire.client.get_next_available_stream_id(is_unidirectional=True)
+    packets = []
+    for part in (b"first", b"second", b"third"):
+        wire.client.send_stream_data(stream_id, part)
+        wire.now += 0.001
+        packets += wire.client.datagrams_to_send(wire.now)
+    wire.client.reset_stream(stream_id, 7)
+    first, _, third, reset = [*packets, *wire.client.datagrams_to_send(wire.now + 0.001)]
+    for data, _ in (third, third, reset, first):
+        wire.server.receive_datagram(data, wire.client_address, wire.now)
+    assert (wire.server._table.out_of_order, wire.server.open_streams) == (0, 0)
+    wire.run(1)
+    assert (wire.heard[1][stream_id].data, wire.heard[1][stream_id].reset) == (b"", 7)
+
+
+@pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0), (0, 2, 2, 1, 0)])
+def test_data_in_flight_on_a_stopped_stream_arrives_in_any_order(order: tuple[int, ...]) -> None:
+    wire = Wire()
+    client, server = engines(wire)
+    stream_id = send(wire, 0, b"a", end=False)
+    wire.run(0.1)
+    packets = []
+    for part in (b"b", b"c", b"d"):
+        client.write(stream_id, part, end=part == b"d")
+        wire.now += 0.001
+        packets += client.datagrams_to_send(wire.now)
+    server.refuse(stream_id, 7)
+    for index in order:
+        server.receive_datagram(packets[index][0], wire.client_address, wire.now)
+    wire.run(1)
+    heard = wire.heard[1][stream_id]
+    assert (heard.data, heard.ended, heard.reset) == (b"abcd", True, None)
+    assert server._stream_final_sizes == {}
+
+
+def test_acknowledgements_that_the_peer_never_answers_are_not_remembered_without_limit() -> None:
+    wire = Wire()
+    client, server = engines(wire)
+    stream_id = send(wire, 0, b"x", end=False)
+    wire.run(0.1)
+    client._loss._cc.congestion_window = MEGABYTE  # The client keeps sending, although it hears nothing.
+    answers = 0
+    for _ in range(700):
+        client.write(stream_id, b"x", end=False)
+        for data, _ in client.datagrams_to_send(wire.now):
+            server.receive_datagram(data, wire.client_address, wire.now)
+        wire.now += 0.01
+        answers += len(server.datagrams_to_send(wire.now))
+    assert answers == 700
+    assert len(server._spaces[Epoch.ONE_RTT].sent_packets) <= 512 + 1  # aioquic's limit, and one packet with a PING
 
 
 def test_the_slow_path_handles_acknowledgements_of_packets_from_the_fast_path() -> None:
@@ -494,13 +586,8 @@ def test_every_private_aioquic_name_that_we_use_exists() -> None:
     objects += [connection._loss._cc, space, space.ack_queue, stream, stream.sender, stream.receiver, connection.tls]
     names = _private_names()
     assert len(names) > 60
-    optional = {"_handshake_deadline"}  # set to None, which has no effect where it does not exist
-    if not GRANTS_BY_DELIVERY:
-        optional |= {"_local_max_data_consumed", "_local_max_data_window"}
     missing = [
-        f"{name} ({file})"
-        for name, file in sorted(names.items())
-        if name not in optional and not any(hasattr(thing, name) for thing in objects)
+        f"{name} ({file})" for name, file in sorted(names.items()) if not any(hasattr(thing, name) for thing in objects)
     ]
     assert not missing, f"aioquic {version('aioquic')} lacks private names that rpcnet uses: {', '.join(missing)}"
 
@@ -510,12 +597,15 @@ OVERRIDDEN = {
         *("receive_datagram", "datagrams_to_send", "get_timer", "_initialize", "_replenish_connection_ids"),
         *("_on_new_connection_id_delivery", "_on_max_stream_data_delivery", "_handle_ack_frame"),
         *("_handle_crypto_frame", "_update_traffic_key", "_unblock_streams", "_close_begin", "_close_end"),
-        "_idle_timeout",
+        *("_idle_timeout", "_queue_stream", "_write_application"),
     ),
     CryptoPair: ("decrypt_packet", "_update_key"),
     QuicPacketRecovery: ("on_ack_received", "on_loss_detection_timeout", "_on_packets_lost"),
     QuicStreamSender: (*("next_offset", "write", "get_frame", "on_data_delivery", "reset", "on_reset_delivery"),),
-    QuicStreamReceiver: ("handle_frame", "handle_reset", "stop", "on_stop_sending_delivery", "_pull_data"),
+    QuicStreamReceiver: (
+        *("handle_frame", "get_pending_reset_event", "_pull_data"),
+        *("stop", "stop_error_code", "on_stop_sending_delivery"),
+    ),
     QuicStream: ("is_finished",),
 }
 

@@ -7,9 +7,8 @@ from typing import Any
 
 import attrs
 import pytest
-from _engine_wire import bytes_of, new_writer
 from aioquic._crypto import CryptoError
-from aioquic.buffer import Buffer, encode_uint_var  # type: ignore[attr-defined]
+from aioquic.buffer import Buffer, BufferWriter, encode_uint_var
 from aioquic.quic.crypto import CryptoPair
 from aioquic.quic.packet import QuicProtocolVersion, pull_ack_frame, push_ack_frame
 from aioquic.quic.packet_builder import QuicDeliveryState
@@ -68,11 +67,11 @@ def packet_ranges(draw: st.DrawFn) -> list[range]:
 @settings(max_examples=50)
 @given(packet_ranges(), st.integers(0, 1 << 20))
 def test_an_acknowledgement_is_encoded_and_decoded_as_in_aioquic(ranges: list[range], delay: int) -> None:
-    buffer = new_writer()
+    buffer = BufferWriter()
     buffer.push_uint_var(2)
     push_ack_frame(buffer, RangeSet(ranges), delay, 1900)
     written = write_acknowledgement(ranges, delay, 1200)
-    assert written == bytes_of(buffer)
+    assert written == bytes(buffer)
     assert read_acknowledgement(b"?" + written + b"?", 1) == (ranges, delay, 1 + len(written))
     buffer = Buffer(data=written)
     buffer.pull_uint_var()
@@ -224,7 +223,6 @@ class Twin:
         recovery = vars(self.recovery).copy()
         for name in ("spaces", "_send_probe", "_cc", "_pacer"):
             del recovery[name]
-        del recovery["_rtt_variance"]  # this and the next one have their own tests
         recovery["_pto_count"] = min(recovery["_pto_count"], 10)
         congestion = {name: value for name, value in vars(self.recovery._cc).items() if name != "_rtt_monitor"}
         space = vars(self.space).copy()

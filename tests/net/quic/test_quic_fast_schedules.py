@@ -8,7 +8,6 @@ import attrs
 import pytest
 from _engine_wire import CLIENT, Heard, Wire, check_accounts, send
 from aioquic.quic.connection import QuicConnection
-from aioquic.quic.stream import QuicStreamSender
 from aioquic.tls import Epoch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -165,19 +164,6 @@ def check_engines(wire: Wire) -> None:
         check_accounts(engine)
 
 
-@pytest.fixture(scope="module")
-def reliable_peer():
-    """Correct the other engine: aioquic 1.7 forgets a stream's end that does not fit. Ours has its own sender."""
-    get_frame = QuicStreamSender.get_frame
-
-    def if_it_fits(sender, room, max_offset=None):
-        return get_frame(sender, room, max_offset) if room >= 0 else None
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(QuicStreamSender, "get_frame", if_it_fits)
-        yield
-
-
 @pytest.mark.parametrize("is_fast_path", [True, False])
 def test_the_end_of_a_stream_that_does_not_fit_in_a_packet_is_sent_later(is_fast_path: bool) -> None:
     wire = Wire()
@@ -200,7 +186,6 @@ def test_streams_whose_packets_are_all_lost_arrive_after_the_probes_and_get_more
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("reliable_peer")
 @pytest.mark.parametrize("ours", ["client", "server", "both"])
 @settings(max_examples=40)
 @given(

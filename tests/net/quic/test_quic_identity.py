@@ -13,11 +13,10 @@ from typing import Any
 
 import attrs
 import pytest
-from _engine_wire import bytes_of, new_writer
 from _quic_engines import only_aioquic, pytest_generate_tests, quic_engine  # noqa: F401
 from _quic_pair import CLIENT, LATENCY, SERVER, Pair, TrustingSecurity, security
 from aioquic import tls
-from aioquic.buffer import Buffer  # type: ignore[attr-defined]
+from aioquic.buffer import Buffer, BufferWriter
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.connection import QuicConnection, QuicConnectionError, QuicReceiveContext
 from aioquic.quic.events import ConnectionTerminated, HandshakeCompleted
@@ -26,7 +25,6 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from rpcnet._net.quic.endpoint import CLOSE_UNAUTHENTICATED, CloseKind
-from rpcnet._net.quic.python_engine.fast_streams import GRANTS_BY_DELIVERY
 from rpcnet._net.security.identity import Credentials
 from rpcnet.config import RpcConfig
 
@@ -211,7 +209,7 @@ def test_a_certificate_that_the_engine_cannot_parse_affects_only_its_own_connect
     RawClient(pair, Mangled(), own().private_key).run()
     assert_nothing_ran(pair)
     statistics = pair.server.statistics()
-    assert statistics.engine_errors + statistics.unauthenticated == 1  # from aioquic 1.9 on, the error names the reason
+    assert statistics.engine_errors + statistics.unauthenticated == 1
 
 
 def test_a_client_with_another_protocol_is_rejected() -> None:
@@ -291,10 +289,8 @@ def test_a_ticket_used_with_another_cipher_never_changes_the_identity() -> None:
     pair = Pair()
     ticket = dataclasses.replace(raw_ticket(pair), cipher_suite=tls.CipherSuite.CHACHA20_POLY1305_SHA256)
     RawClient(pair, ticket=ticket).run()
-    if GRANTS_BY_DELIVERY:  # from aioquic 1.8 on, only the hash has to be the same (RFC 8446, 4.2.11)
-        assert [recorder.log[0] for recorder in pair.accepted] == [("ready", "mallory")]
-    else:
-        assert pair.accepted == []
+    # Only the hash has to be the same (RFC 8446, 4.2.11).
+    assert [recorder.log[0] for recorder in pair.accepted] == [("ready", "mallory")]
 
 
 def test_a_ticket_for_another_hash_does_not_replace_a_certificate() -> None:
@@ -438,11 +434,11 @@ def test_handshakes_always_have_the_same_sizes() -> None:
 def test_a_handshake_offers_a_single_key_share() -> None:
     sizes = []
     for groups in (None, [tls.Group.X25519]):
-        context = tls.Context(is_client=True)
+        context = tls.Context(is_client=True, certificate_verifier=lambda *_: None)
         context._supported_groups = groups or context._supported_groups
-        buffers = {epoch: new_writer() for epoch in tls.Epoch}
+        buffers = {epoch: BufferWriter() for epoch in tls.Epoch}
         context.handle_message(b"", buffers)
-        hello = tls.pull_client_hello(Buffer(data=bytes_of(buffers[tls.Epoch.INITIAL])))
+        hello = tls.pull_client_hello(Buffer(data=bytes(buffers[tls.Epoch.INITIAL])))
         assert hello.key_share is not None
         sizes.append(len(hello.key_share))
     assert sizes[0] >= sizes[1] == 1
@@ -451,7 +447,7 @@ def test_a_handshake_offers_a_single_key_share() -> None:
 
 
 def test_client_certificates_are_requested_only_through_the_private_aioquic_option() -> None:
-    context = tls.Context(is_client=False)
+    context = tls.Context(is_client=False, certificate_verifier=lambda *_: None, verify_mode=ssl.CERT_NONE)
     assert context._request_client_certificate is False
 
 
@@ -486,11 +482,11 @@ def test_streams_in_one_datagram_are_served_in_a_reproducible_order() -> None:
 def test_the_memory_of_a_connection_in_handshake_is_limited() -> None:
     pair = Pair()
     link, _ = pair.dial()
-    frame = new_writer()
+    frame = BufferWriter()
     for number in (40_000, 8):
         frame.push_uint_var(number)
     frame.push_bytes(bytes(8))
-    frame = Buffer(data=bytes_of(frame))
+    frame = Buffer(data=bytes(frame))
     context = QuicReceiveContext(
         epoch=tls.Epoch.INITIAL,
         host_cid=b"",

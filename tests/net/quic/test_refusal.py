@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from _engine_wire import bytes_of, new_writer
-from aioquic.buffer import Buffer
+from aioquic.buffer import Buffer, BufferWriter
 from aioquic.quic.crypto import CryptoPair
 from aioquic.quic.packet import QuicErrorCode, QuicFrameType, pull_quic_header
 
@@ -20,13 +19,13 @@ def keys(connection_id: bytes = CHOSEN) -> CryptoPair:
 
 
 def first_packet(number_bytes: int = 2, token: bytes = b"", chosen: bytes = CHOSEN, own: bytes = OWN) -> bytes:
-    frames, header = b"\x01" + bytes(99), new_writer()
+    frames, header = b"\x01" + bytes(99), BufferWriter()
     header.push_bytes(bytes([0xC0 | number_bytes - 1, 0, 0, 0, 1, len(chosen), *chosen, len(own), *own]))
     header.push_uint_var(len(token))
     header.push_bytes(token)
     header.push_uint_var(number_bytes + len(frames) + 16)
     header.push_bytes((7).to_bytes(number_bytes))
-    return keys(chosen).encrypt_packet(bytes_of(header), frames, 7)
+    return keys(chosen).encrypt_packet(bytes(header), frames, 7)
 
 
 @pytest.mark.parametrize("reason", ["", "RpcConfig.max_connections = 1 is reached" * 3])

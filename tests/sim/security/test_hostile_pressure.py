@@ -207,7 +207,7 @@ def send_ahead(connection: Connection, stream_id: int, offset: int) -> None:
 def reserved_by(link: QuicLink) -> Callable[[], int]:
     """Return a function that tells how many bytes the engine of a link has set aside for input since now."""
     if engine_name("aioquic") == "aioquic":
-        return lambda: sum(len(stream.receiver._buffer) for stream in engine_of(link)._streams.values())
+        return lambda: sum(stream.receiver.out_of_order for stream in engine_of(link)._streams.values())
     if sys.platform != "linux":
         pytest.skip("only Linux reports the resident memory in /proc")
     before = _resident_bytes()

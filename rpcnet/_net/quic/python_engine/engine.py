@@ -25,22 +25,21 @@ The rules of this file:
 * If the server rejects early data, the data is dropped with its streams, as if nothing had been sent (RFC 9001, 4.6.2).
   The data is not sent again here, because it may have been meant for the previous server process.
 
-aioquic 1.7 to 1.10 are supported. They differ in the following points, and rpcnet hides each difference. This list is
-a reference for upgrades of aioquic, and is not needed to read the code below:
+rpcnet departs from aioquic's behaviour in the following points too. This list is a reference for upgrades of aioquic,
+and is not needed to read the code below:
 
-* **Receive windows.** From 1.8 on, aioquic lets them grow 16-fold. rpcnet keeps their initial size, because 8 MiB per
-  round trip is more than Python can process; see ``FastConnection._open_windows``.
-* **Handshakes.** From 1.9 on, aioquic ends an accepted handshake after 10 seconds. rpcnet uses ``connect_timeout``.
-* **Stopped streams.** From 1.9 on, there is no ``StopSendingReceived`` event if the stream's end was written before.
+* **Receive windows.** aioquic lets them grow 16-fold. rpcnet keeps their initial size, because 8 MiB per round trip is
+  more than Python can process; see ``FastConnection._open_windows``.
+* **Handshakes.** aioquic ends an accepted handshake after 10 seconds. rpcnet uses ``connect_timeout``.
+* **Stopped streams.** aioquic drops the data that arrives after this side has stopped a stream. rpcnet delivers it; see
+  ``StreamReceiver.stop_error_code``. There is no ``StopSendingReceived`` event if the stream's end was written before.
   rpcnet does not need the event then: a call is over for its server once the answer is written.
-* **Tickets.** From 1.8 on, a ticket is also accepted with another cipher of the same hash (RFC 8446, 4.2.11). So the
-  server asks for a certificate depending on whether TLS has accepted the ticket, not on whether the ticket was found.
-* **Gaps.** From 1.9 on, a stream with more than 64 gaps ends its connection. rpcnet allows 1,024; see
+* **Tickets.** An aioquic server that asks for certificates uses no tickets. rpcnet's server asks for a certificate only
+  after TLS has found no acceptable ticket, and ``../tickets.py`` remembers the certificates behind each ticket.
+* **Gaps.** aioquic ends a connection if a stream has more than 64 gaps between small frames. rpcnet allows 1,024; see
   ``fast_streams.py``.
-* **The queue of streams.** From 1.10 on, it is a dict, only the streams in it grant flow-control credit, and a probe
-  timeout sends two probes in one flush; see ``FastConnection._write_application``.
-* **Path MTU discovery** exists from 1.10 on, and stays off: rpcnet sets the size of datagrams (``datagram_size.py``).
-* **Key exchange** could be X25519MLKEM768 from 1.9 on. rpcnet keeps X25519, which every released version supports.
+* **Path MTU discovery** stays off: rpcnet sets the size of datagrams (``datagram_size.py``).
+* **Key exchange** could be X25519MLKEM768. rpcnet keeps X25519, which every released version supports.
 """
 
 # ruff: noqa: SLF001 - this file knows the private names of aioquic
@@ -53,7 +52,7 @@ import ssl
 from collections.abc import Callable
 
 from aioquic import tls
-from aioquic.buffer import Buffer  # type: ignore[attr-defined]
+from aioquic.buffer import Buffer
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.connection import (
     NetworkAddress,
@@ -105,9 +104,9 @@ Configuration = QuicConfiguration
 _MAX_HANDSHAKE_BYTES = 32 << 10
 _RESET_MESSAGE = "the peer has lost this connection, probably in a restart"
 _CIPHERS = [
-    tls.CipherSuite.AES_128_GCM_SHA256,  # half the cost of AES-256 where the CPU has AES
-    tls.CipherSuite.AES_256_GCM_SHA384,
-    tls.CipherSuite.CHACHA20_POLY1305_SHA256,
+    tls.CipherSuite.TLS_AES_128_GCM_SHA256,  # half the cost of AES-256 where the CPU has AES
+    tls.CipherSuite.TLS_AES_256_GCM_SHA384,
+    tls.CipherSuite.TLS_CHACHA20_POLY1305_SHA256,
 ]
 
 _engine_log = logging.getLogger("quic")
@@ -168,9 +167,7 @@ class Engine(FastConnection):
     @property
     def peer_chain(self) -> list[bytes]:
         """The peer's certificate and the rest of its chain, as DER. Only the possession of its key is verified."""
-        certificate = self.tls._peer_certificate
-        chain = self.tls._peer_certificate_chain
-        return [] if certificate is None else [member.public_bytes(Encoding.DER) for member in (certificate, *chain)]
+        return [certificate.public_bytes(Encoding.DER) for certificate in self.tls.peer_certificates]
 
     @property
     def is_resumed(self) -> bool:
@@ -286,8 +283,6 @@ class Engine(FastConnection):
             self._lose(space)
         super()._initialize(peer_cid)
         self._handshake_deadline = None  # rpcnet's `connect_timeout` applies instead of aioquic's own limit.
-        # A server asks for the client's certificate. `_update_traffic_key` withdraws this if a ticket is accepted.
-        self.tls._request_client_certificate = not self._is_client
         self.tls._supported_groups = [tls.Group.X25519]  # otherwise, every dial generates four key pairs
         if not self._takes_early:
             self.tls._max_early_data = None
@@ -306,11 +301,14 @@ class Engine(FastConnection):
         """
         if self._is_client and direction is tls.Direction.ENCRYPT and epoch is tls.Epoch.ONE_RTT:
             # Now the client knows whether the server has accepted its early data.
-            self.lost_early = self.can_send_early and not self.tls.early_data_accepted
+            # A HelloRetryRequest has dropped the keys for early data by now, but not the streams.
+            has_tried_early = self.can_send_early or bool(self._streams)
+            self.lost_early = has_tried_early and not self.tls.early_data_accepted
             if self.lost_early:
                 self._forget_streams()
         elif not self._is_client and direction is tls.Direction.ENCRYPT and epoch is tls.Epoch.HANDSHAKE:
             # Now the server has accepted or rejected the ticket. It asks for a certificate only without a ticket.
+            # The switch must be off until here, or TLS would neither accept a ticket nor issue one.
             self.tls._request_client_certificate = not self.tls.session_resumed
         super()._update_traffic_key(direction, epoch, cipher_suite, secret)
 
@@ -380,7 +378,7 @@ class Engine(FastConnection):
 
     def is_idle(self, now: float) -> bool:
         """Return whether the idle timeout has expired on a connection that neither side has closed."""
-        return self._close_event is None and self._close_at is not None and now >= self._close_at
+        return self.closing_event is None and self._close_at is not None and now >= self._close_at
 
     def end_idle(self, now: float) -> list[tuple[bytes, NetworkAddress]]:
         """End an idle connection silently, and return the datagrams of a close without sending them.
@@ -397,7 +395,7 @@ class Engine(FastConnection):
 
     def _end(self, *, by_peer: bool, is_silent: bool) -> None:
         """Set :attr:`ended` from aioquic's description of the close, unless it is set already."""
-        event = self._close_event
+        event = self.closing_event
         if self.ended is None and event is not None:
             is_application = event.frame_type is None  # Only a transport error names a frame.
             self.ended = Ended(event.error_code, is_application, event.reason_phrase, by_peer, is_silent)

@@ -8,8 +8,7 @@ The terms are those of RFC 9000. A packet is *ack-eliciting* if the peer has to 
 state of the sent and received packets. A *flush* is one call of ``datagrams_to_send``.
 
 ``_table`` is the ``StreamTable`` of ``fast_streams.py``. It knows which streams have data to send (``has_data``), a
-reset or a request to stop (``controls``), or more credit for the peer (``limits``). ``GRANTS_BY_DELIVERY`` is true from
-aioquic 1.8 on, which grants credit for the bytes that it has delivered, and not by the highest offset that it has seen.
+reset or a request to stop (``controls``), or more credit for the peer (``limits``).
 
 The rules of this file:
 
@@ -46,7 +45,7 @@ from aioquic.quic.stream import QuicStream
 from .fast_packets import TAG_BYTES, write_varint
 from .fast_receive import Established, ReceivingConnection
 from .fast_recovery import SentPacket, write_acknowledgement
-from .fast_streams import GRANTS_BY_DELIVERY, Stream
+from .fast_streams import Stream
 
 _HEADER_BYTES = 3  # The first byte and the packet number, without the connection id.
 _LEAST_ROOM = 48
@@ -122,11 +121,8 @@ class FastConnection(ReceivingConnection):
         uni = self._local_max_streams_uni
         if data.value != data.sent:  # The peer has not been told the current limit.
             return True
-        # Credit is also due when half of the window is used. From 1.8 on, aioquic counts only the delivered data.
-        if GRANTS_BY_DELIVERY:
-            is_half_used = (data.value - self._local_max_data_consumed) * 2 < self._local_max_data_window
-        else:
-            is_half_used = data.used * 2 > data.value
+        # Credit is also due when half of the window is used. Only the delivered data counts.
+        is_half_used = (data.value - self._local_max_data_consumed) * 2 < self._local_max_data_window
         return (
             is_half_used
             or (bidi.value != bidi.sent and _owes_streams(bidi))
@@ -197,20 +193,17 @@ class FastConnection(ReceivingConnection):
 
         The queue is built anew for each call, because a loss between two probes of one flush can add streams.
         """
-        if GRANTS_BY_DELIVERY:
-            self._open_windows()
-        engine: Any = self  # For the type checker: the type of `_streams_queue` depends on aioquic's version.
-        streams = self._table.queue()
-        is_keyed = isinstance(engine._streams_queue, dict)
-        if is_keyed:  # From aioquic 1.10 on, the queue is a dict, and only the streams in it grant credit.
-            engine._streams_queue = {stream.stream_id: stream for stream in streams} | self._table.limits
-        else:
-            engine._streams_queue = streams
+        self._open_windows()
+        # aioquic grants credit only on the streams in its queue.
+        self._streams_queue = self._table.queue() | self._table.limits
         try:
             super()._write_application(builder, network_path, now)
         finally:
-            self._table.requeue(engine._streams_queue.values() if is_keyed else engine._streams_queue)
+            self._table.requeue(self._streams_queue.values())
             self._streams_queue.clear()
+
+    def _queue_stream(self, stream: QuicStream) -> None:
+        """Leave aioquic's queue empty between flushes, because the streams report their output to the table."""
 
     def _on_keys(self) -> None:
         """Note a change of keys, so that :meth:`_maintain_keys` runs with every flush until the change is complete."""
@@ -281,7 +274,6 @@ class FastConnection(ReceivingConnection):
 
     def _send_fast(self, established: Established, now: float) -> list[tuple[bytes, NetworkAddress]]:
         """Return packets with acknowledgements and stream data, as many as may be sent now."""
-        self._streams_queue.clear()
         self._pacing_at = None
         space = established.space
         pacer = self._loss._pacer

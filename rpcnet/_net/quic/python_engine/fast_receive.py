@@ -40,7 +40,7 @@ from typing import Any, cast
 
 import msgspec
 from aioquic import tls
-from aioquic.buffer import Buffer  # type: ignore[attr-defined]
+from aioquic.buffer import Buffer
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.connection import (
     NetworkAddress,
@@ -59,7 +59,7 @@ from rpcnet._net.quic.connection import HEADER_FORM, SHORT_HEADER
 from .datagram_size import DatagramSize
 from .fast_packets import PacketKeys, RenewableKeys, read_varint
 from .fast_recovery import PacketRanges, Recovery, read_acknowledgement
-from .fast_streams import GRANTS_BY_DELIVERY, Stream, StreamReceiver, StreamTable
+from .fast_streams import Stream, StreamReceiver, StreamTable
 
 _ONE_RTT = tls.Epoch.ONE_RTT
 # The types of frames. A STREAM frame has three flags in its type (RFC 9000, 19.8).
@@ -106,9 +106,6 @@ class Established(msgspec.Struct, eq=False):
 class ReceivingConnection(QuicConnection):
     """A connection with a fast path for receiving packets of the common case."""
 
-    _local_max_data_consumed: int  # both exist from aioquic 1.8 on
-    _local_max_data_window: int
-
     def __init__(
         self, *, configuration: QuicConfiguration, original_destination_connection_id: bytes | None, **rest: Any
     ) -> None:
@@ -126,7 +123,8 @@ class ReceivingConnection(QuicConnection):
 
     def _resize_datagrams(self, size: int) -> None:
         self._max_datagram_size = size
-        self._loss._pacer._max_datagram_size = size  # The pacer counts packets, and assumes that each has this size.
+        # The pacer counts packets, and assumes that each has this size.
+        self._loss._pacer.update_max_datagram_size(max_datagram_size=size)
 
     def _initialize(self, peer_cid: bytes) -> None:
         """Let aioquic set up its state for a handshake, and replace two of its objects with extended ones."""
@@ -145,7 +143,6 @@ class ReceivingConnection(QuicConnection):
         """Start without any streams."""
         # `_streams` is aioquic's attribute for its dict of streams, and `_table` is the same object with its real type.
         self._streams = self._table = StreamTable(max(_OUT_OF_ORDER_BYTES, 4 * self._configuration.max_data))
-        self._streams_queue.clear()
 
     def receive_datagram(self, data: bytes, addr: NetworkAddress, now: float) -> None:
         established = self._established
@@ -166,7 +163,7 @@ class ReceivingConnection(QuicConnection):
 
         * The handshake is confirmed, and its two spaces have been discarded.
         * The 1-RTT keys are valid in both directions.
-        * The keys for early data (0-RTT) are gone. If aioquic has kept them for too long, this method drops them.
+        * The keys for early data (0-RTT) are gone.
         * The connection has no QUIC log, because the fast paths do not write that log.
         """
         if not self._handshake_confirmed or self._quic_logger is not None:
@@ -174,10 +171,6 @@ class ReceivingConnection(QuicConnection):
         one_rtt = self._cryptos[_ONE_RTT]
         zero_rtt = self._cryptos[tls.Epoch.ZERO_RTT]
         handshake_spaces = (self._spaces[tls.Epoch.INITIAL], self._spaces[tls.Epoch.HANDSHAKE])
-        for keys in (zero_rtt.recv, zero_rtt.send):
-            # aioquic 1.7.0 keeps the keys for early data even after a 1-RTT packet has arrived.
-            if keys.is_valid() and self._spin_highest_pn:  # This packet number is 0 until 1-RTT packets arrive.
-                keys.teardown()
         if (
             not all(space.discarded for space in handshake_spaces)
             or not (one_rtt.recv.is_valid() and one_rtt.send.is_valid())
@@ -277,7 +270,12 @@ class ReceivingConnection(QuicConnection):
             return self._take_frames(established, frames, path, now)
         except QuicConnectionError as error:
             self._logger.warning(error)
-            self.close(error_code=error.error_code, frame_type=error.frame_type, reason_phrase=error.reason_phrase)
+            self._close(
+                error_code=error.error_code,
+                frame_type=error.frame_type,
+                reason_phrase=error.reason_phrase,
+                details=error.details,
+            )
             return False
 
     # --- frames
@@ -285,8 +283,7 @@ class ReceivingConnection(QuicConnection):
     def _handle_ack_frame(self, context: QuicReceiveContext, frame_type: int, buf: Buffer) -> None:
         """Tell aioquic which packets the fast path has sent, before it checks an ACK frame against that."""
         if context.epoch is _ONE_RTT:
-            space: Any = self._spaces[_ONE_RTT]
-            space.largest_sent_packet = self._packet_number - 1  # checked from aioquic 1.9 on
+            self._spaces[_ONE_RTT].largest_sent_packet = self._packet_number - 1
         super()._handle_ack_frame(context, frame_type, buf)
 
     def _take_frames(self, established: Established, frames: bytes, path: QuicNetworkPath, now: float) -> bool:
@@ -371,24 +368,25 @@ class ReceivingConnection(QuicConnection):
         if receiver.is_finished or receiver._final_size is not None:
             return None  # The end of the stream has already arrived.
         # The frame must begin at the next byte to deliver (`_buffer_start`), no bytes may wait behind a gap
-        # (`_buffer`), and all bytes of the frame must be new.
-        if start != receiver._buffer_start or receiver._buffer or new_bytes != after - position:
+        # (`_chunks`), and all bytes of the frame must be new.
+        if start != receiver._buffer_start or receiver._chunks or new_bytes != after - position:
             return None  # This frame or an earlier one is out of order.
         if stop > stream.max_stream_data_local or connection_credit.used + new_bytes > connection_credit.value:
             return None  # The peer has exceeded its credit.
 
         # Use up the credit, and deliver the bytes.
         connection_credit.used += new_bytes
-        if GRANTS_BY_DELIVERY:  # From 1.8 on, aioquic grants new credit for the bytes that it has delivered.
-            self._local_max_data_consumed += new_bytes
+        self._local_max_data_consumed += new_bytes  # aioquic grants new credit for the bytes that it has delivered.
         self._append(stream, receiver, frames[position:after], stop, ends=bool(kind & _FIN))
         return after
 
     def _append(self, stream: Stream, receiver: StreamReceiver, data: bytes, stop: int, *, ends: bool) -> None:
         """Take the next bytes of a stream, which end at ``stop``."""
         receiver._buffer_start = receiver.highest_offset = stop
-        self._events.append(StreamDataReceived(data, ends, stream.stream_id or 0))
+        stream_id = stream.stream_id or 0
+        self._events.append(StreamDataReceived(data=data, end_stream=ends, stream_id=stream_id))
         if ends:
+            self._stream_final_sizes[stream_id] = stop  # aioquic's `next_event` removes this entry with the event.
             receiver._final_size = stop
             receiver.is_finished = True
             if stream.sender.is_finished:  # Both directions have ended, so `_discard_finished` can remove the stream.
@@ -396,10 +394,7 @@ class ReceivingConnection(QuicConnection):
             return
         # The peer gets more credit on this stream once it has used half of it. `has_received` queues the stream for
         # that, so that a flush sends the credit. The test repeats `Stream.is_half_used`, to save a call for each frame.
-        if GRANTS_BY_DELIVERY:
-            is_half_used = (stream.max_stream_data_local - stop) * 2 < stream.max_stream_data_local_window
-        else:
-            is_half_used = stop * 2 > stream.max_stream_data_local
+        is_half_used = (stream.max_stream_data_local - stop) * 2 < stream.max_stream_data_local_window
         if is_half_used:
             self._table.has_received(stream)
 

@@ -113,11 +113,14 @@ class Recovery(QuicPacketRecovery):
 
     def register(self, packet: SentPacket, space: QuicPacketSpace, now: float) -> None:
         """Record a sent packet, as ``on_packet_sent`` does."""
+        if not packet.is_ack_eliciting:
+            # The peer may never acknowledge such packets, so aioquic limits how many it remembers.
+            self.on_packet_sent(packet=packet, space=space)
+            return
         space.sent_packets[packet.packet_number] = packet
-        if packet.is_ack_eliciting:
-            space.ack_eliciting_in_flight += 1
-            self._time_of_last_sent_ack_eliciting_packet = now
-            self._cc.on_packet_sent(packet=packet)
+        space.ack_eliciting_in_flight += 1
+        self._time_of_last_sent_ack_eliciting_packet = now
+        self._cc.on_packet_sent(packet=packet)
 
     def acknowledge(self, ranges: Sequence[range], ack_delay: float, now: float, space: QuicPacketSpace) -> None:
         """Handle an acknowledgement.
@@ -164,19 +167,14 @@ class Recovery(QuicPacketRecovery):
             self._pto_count = 0  # The probe timeout stops doubling.
 
     def _measure(self, latest: float, ack_delay: float, now: float) -> None:
-        """Process a sample of the round-trip time, with the formulas of RFC 9002, 5.3.
-
-        The variation is the distance from the smoothed round-trip time. aioquic uses the distance from the shortest
-        round trip instead. If packets queue on the path, that is the whole queueing delay, and the probe timeout grows
-        by four times as much.
-        """
+        """Process a sample of the round-trip time, with the formulas of RFC 9002, 5.3."""
         # `latest` is the raw sample. `recent` is at least a millisecond, and excludes the peer's delay if plausible.
         recent = max(latest, 0.001)
+        self._rtt_latest = recent  # Loss detection needs the time with the peer's delay (RFC 9002, 6.1.2).
         self._rtt_min = min(self._rtt_min, recent)
         ack_delay = min(ack_delay, self.max_ack_delay)
         if recent > self._rtt_min + ack_delay:
             recent -= ack_delay
-        self._rtt_latest = recent
         if self._rtt_initialized:
             self._rtt_variance = 0.75 * self._rtt_variance + 0.25 * abs(self._rtt_smoothed - recent)
             self._rtt_smoothed = 0.875 * self._rtt_smoothed + 0.125 * recent

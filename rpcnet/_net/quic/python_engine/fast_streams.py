@@ -1,8 +1,9 @@
 """Streams that report when they have something to do, so that a flush need not check all of them.
 
-aioquic looks at every stream for each packet, which is slow with hundreds of calls in flight. So the connection's dict
-of streams is replaced with a :class:`StreamTable`. When aioquic adds a stream, the table changes the classes of the
-stream and of its sender and receiver to the subclasses in this file, which keep the table's queues up to date.
+aioquic has one queue for all streams that may have any kind of output, and goes through all of it for each packet,
+which is slow with hundreds of calls in flight. So the connection's dict of streams is replaced with a
+:class:`StreamTable`. When aioquic adds a stream, the table changes the classes of the stream and of its sender and
+receiver to the subclasses in this file, which keep the table's queues up to date.
 
 *Credit* is QUIC's flow control: the offset in a stream up to which the receiver allows data.
 
@@ -27,12 +28,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 
-from aioquic.quic import connection, stream
 from aioquic.quic.connection import QuicConnectionError
 from aioquic.quic.events import StreamDataReceived, StreamReset
 from aioquic.quic.packet import QuicErrorCode, QuicFrameType, QuicStreamFrame
 from aioquic.quic.packet_builder import QuicDeliveryState
-from aioquic.quic.stream import QuicStream, QuicStreamReceiver, QuicStreamSender
+from aioquic.quic.stream import QuicStream, QuicStreamReceiver, QuicStreamSender, TooManyRangesError
 
 from .fast_packets import write_varint
 from .fast_recovery import PacketRanges
@@ -41,16 +41,11 @@ _ACKED = QuicDeliveryState.ACKED
 _SMALL_BYTES = 4096
 """The largest write with which a stream enters the queue ``fresh``."""
 _MAX_GAPS = 1024
-"""The limit of separate parts of a stream that wait for missing data between them.
+"""The limit of separate parts (aioquic's *chunks*) of a stream that wait for missing data before them.
 
-From version 1.9 on, aioquic closes a connection whose stream has more than 64 gaps. Many small packets on a path that
-loses or reorders them exceed that, so this limit applies instead, with every version.
+aioquic's own limit rises from 64 to this number with the bytes that the parts span. Many small packets on a path that
+loses or reorders them exceed the lower limit, so this limit applies from the start.
 """
-
-GRANTS_BY_DELIVERY = hasattr(connection, "MAX_WINDOW_GROWTH")
-"""Whether aioquic grants credit as data is delivered in order (from 1.8 on), and not by the highest offset seen."""
-_TOO_MANY_RANGES: type[Exception] | tuple[()] = getattr(stream, "TooManyRangesError", ())
-"""aioquic's error for too many gaps. In versions without that error, the empty tuple catches nothing."""
 
 
 class StreamTable(dict[int, QuicStream]):
@@ -167,9 +162,9 @@ class StreamTable(dict[int, QuicStream]):
             self._owes_waiting = True
         return self.fresh.popleft()
 
-    def queue(self) -> list[QuicStream]:
-        """Return every stream with output, in the order of service."""
-        return list(dict.fromkeys((*self.controls.values(), *self.fresh, *self.waiting)))
+    def queue(self) -> dict[int, QuicStream]:
+        """Return every stream with output by its number, in the order of service."""
+        return {stream.stream_id or 0: stream for stream in (*self.controls.values(), *self.fresh, *self.waiting)}
 
     def requeue(self, streams: Iterable[QuicStream]) -> None:
         """Rebuild the queues after aioquic has written packets without the fast path; ``streams`` is its own queue."""
@@ -344,9 +339,9 @@ class StreamSender(QuicStreamSender):
             self._table.withdraw(self._number)
         self._table.wants_control(self._number)
 
-    def on_reset_delivery(self, delivery: QuicDeliveryState, *more: int) -> None:
+    def on_reset_delivery(self, delivery: QuicDeliveryState, reliable_size: int = 0) -> None:
         """Handle the acknowledgement or loss of the reset; a lost one is sent again."""
-        super().on_reset_delivery(delivery, *more)
+        super().on_reset_delivery(delivery, reliable_size)
         if self.is_finished:
             self._table.may_have_ended(self._number)
         else:
@@ -357,8 +352,20 @@ class StreamReceiver(QuicStreamReceiver):
     """The receiving half of a stream."""
 
     table: StreamTable
-    _pulled: bytes
-    """The bytes last taken from the front of the buffer; kept for the case of too many gaps in ``handle_frame``."""
+    _pulled = b""
+    """The bytes that the current frame has put in order; kept for the case of too many gaps in ``handle_frame``."""
+
+    @property
+    def stop_error_code(self) -> None:
+        """Hide a request to stop from aioquic's connection, which would drop the data that still arrives.
+
+        A link promises to deliver that data (``QuicLink.stop``), and the fast path does so too.
+        """
+
+    @property
+    def out_of_order(self) -> int:
+        """The number of bytes from the first missing byte to the last stored byte."""
+        return self._chunks[-1].stop - self._buffer_start if self._chunks else 0
 
     def _pull_data(self) -> bytes:
         self._pulled = super()._pull_data()
@@ -367,26 +374,26 @@ class StreamReceiver(QuicStreamReceiver):
     def handle_frame(self, frame: QuicStreamFrame) -> StreamDataReceived | None:
         """Store the bytes of a frame; return those that are now in order.
 
-        When bytes arrive out of order, aioquic allocates memory for the gap before them too. Up to version 1.7, it also
-        grants credit by the highest offset that it has seen, so a peer could make the gaps grow without end. So the
-        memory of such bytes, including the gaps, is limited for the whole table.
+        Flow control already limits the bytes behind gaps. The table's limit holds even if too much credit is granted.
         """
         was_finished = self.is_finished
-        buffered_before = len(self._buffer)
-        # By how many bytes this frame makes the buffer grow, including any gap before the frame.
+        buffered_before = self.out_of_order
+        # By how many bytes this frame makes `out_of_order` grow, including any gap before the frame.
         growth = frame.offset + len(frame.data) - self._buffer_start - buffered_before
         is_out_of_order = frame.offset > self._buffer_start
         if is_out_of_order and self.table.out_of_order + growth > self.table.max_out_of_order:
             why = "too many bytes out of order"
             raise QuicConnectionError(QuicErrorCode.FLOW_CONTROL_ERROR, QuicFrameType.STREAM_BASE, why)
+        event = None
         try:
             event = super().handle_frame(frame)
-        except _TOO_MANY_RANGES:
+        except TooManyRangesError:
             # Ignore aioquic's own limit of gaps. It stores the bytes before it raises, so only the event is missing.
-            event = StreamDataReceived(self._pulled, False, self._stream_id or 0) if self._pulled else None  # noqa: FBT003
-        # The bytes in order have been delivered, so whatever remains in the buffer is behind a gap.
-        self.table.out_of_order += len(self._buffer) - buffered_before
-        if len(self._ranges) > _MAX_GAPS:
+            if self._pulled:
+                event = StreamDataReceived(data=self._pulled, end_stream=False, stream_id=self._stream_id or 0)
+        self._pulled = b""
+        self.table.out_of_order += self.out_of_order - buffered_before
+        if len(self._chunks) > _MAX_GAPS:
             raise QuicConnectionError(QuicErrorCode.INTERNAL_ERROR, QuicFrameType.STREAM_BASE, "too many gaps")
         stream = self.table.get(self._stream_id or 0)
         if self.is_finished and not was_finished:
@@ -395,16 +402,15 @@ class StreamReceiver(QuicStreamReceiver):
             self.table.has_received(stream)
         return event
 
-    def handle_reset(
-        self, *, final_size: int, error_code: int = QuicErrorCode.NO_ERROR, **more: int | None
-    ) -> StreamReset | None:
-        """Handle the peer's reset of the stream, and free the bytes that waited behind a gap."""
-        was_finished = self.is_finished
-        buffered_before = len(self._buffer)
-        event = super().handle_reset(final_size=final_size, error_code=error_code, **more)
-        if self.is_finished and not was_finished:
+    def get_pending_reset_event(self) -> StreamReset | None:
+        """Let the peer's reset end the stream, which frees the bytes that waited behind a gap.
+
+        aioquic calls this for each reset and each frame, and returns an event at most once.
+        """
+        buffered_before = self.out_of_order
+        event = super().get_pending_reset_event()
+        if event is not None:
             self.table.out_of_order -= buffered_before
-            self._buffer.clear()
             self.table.may_have_ended(self._stream_id or 0)
         return event
 
@@ -420,14 +426,12 @@ class StreamReceiver(QuicStreamReceiver):
 
 
 class Stream(QuicStream):
-    """A stream in a :class:`StreamTable`. Its hash is its number, so that sets of streams have a reproducible order."""
+    """A stream in a :class:`StreamTable`."""
 
     sender: StreamSender
     receiver: StreamReceiver
     prefix: bytes
     """The encoded stream number."""
-    max_stream_data_local_window: int
-    """The credit beyond delivered data (from aioquic 1.8 on)."""
 
     @property
     def owes_limit(self) -> bool:
@@ -439,10 +443,4 @@ class Stream(QuicStream):
     @property
     def is_half_used(self) -> bool:
         """Whether the peer has used over half of its credit, which is when aioquic would grant more."""
-        limit = self.max_stream_data_local
-        if GRANTS_BY_DELIVERY:
-            return (limit - self.receiver._buffer_start) * 2 < self.max_stream_data_local_window
-        return self.receiver.highest_offset * 2 > limit
-
-    def __hash__(self) -> int:
-        return self.stream_id or 0
+        return (self.max_stream_data_local - self.receiver._buffer_start) * 2 < self.max_stream_data_local_window

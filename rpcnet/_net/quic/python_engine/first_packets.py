@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 
 from aioquic._crypto import CryptoError
-from aioquic.buffer import Buffer, BufferReadError  # type: ignore[attr-defined]
+from aioquic.buffer import Buffer, BufferReadError
 from aioquic.quic.crypto import INITIAL_CIPHER_SUITE, INITIAL_SALT_VERSION_1, CryptoContext
 from aioquic.quic.packet import (
     encode_quic_retry,
