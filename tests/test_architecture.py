@@ -99,7 +99,6 @@ INSPECTING_FILES = {
     "rpcnet/_handlers/processes/logs.py": "makes frames for the traceback of a worker process",
     "rpcnet/_core/codec/ownership.py": "finds the owners of a buffer",
     "rpcnet/_handlers/loaded/value_collector.py": "saves the garbage collection for a value without cycles",
-    "rpcnet/_util/tracebacks.py": "frees the variables behind an error",
     "rpcnet/_handlers/call_stacks.py": "shows where calls wait",
     "rpcnet/ext/futures/_warnings/watches.py": "warns of a global that each task loads again",
     "rpcnet/ext/futures/_script/references.py": "finds the functions that a cache has stored",

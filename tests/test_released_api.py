@@ -146,8 +146,20 @@ def incompatible_changes(old: griffe.Module, new: griffe.Module) -> set[str]:
     breakages = griffe.find_breaking_changes(old, new)
     return {
         *(f"- `{name}`: *Name is no longer exported*" for name in missing),
-        *(breakage.explain(griffe.ExplanationStyle.MARKDOWN) for breakage in breakages),
+        *(
+            breakage.explain(griffe.ExplanationStyle.MARKDOWN)
+            for breakage in breakages
+            if not is_generic_still(breakage)
+        ),
     }
+
+
+def is_generic_still(breakage: griffe.Breakage) -> bool:
+    """Return whether a class has only traded its base ``Generic[T]`` for type parameters, which imply that base."""
+    if breakage.kind is not griffe.BreakageKind.CLASS_REMOVED_BASE or not breakage.obj.type_parameters:
+        return False
+    removed = set(map(str, breakage.old_value)) - set(map(str, breakage.new_value))
+    return all(base.startswith("Generic[") for base in removed)
 
 
 @pytest.fixture(scope="module")
