@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import ast
 import inspect
+import typing
 from collections.abc import Iterator
 
 import pytest
 
 import rpcnet
+import rpcnet.ext.sync
 
 pytestmark = pytest.mark.quick
 
@@ -76,3 +78,16 @@ def test_the_docstring_check_finds_undocumented_classes_and_methods() -> None:
 
 def test_the_package_has_its_version():
     assert rpcnet.__version__ == rpcnet._version.__version__
+
+
+def test_the_annotations_of_generic_classes_can_be_resolved() -> None:
+    public = [getattr(rpcnet, name) for name in rpcnet.__all__] + [rpcnet.ext.sync.ScatterResults]
+    methods = [
+        value
+        for cls in public
+        if inspect.isclass(cls) and cls.__type_params__
+        for name, value in vars(cls).items()
+        if inspect.isfunction(value) and (name in ("__call__", "__next__", "__anext__") or not name.startswith("_"))
+    ]
+    assert rpcnet.Middleware.__call__ in methods
+    assert all("return" in typing.get_type_hints(method) for method in methods)

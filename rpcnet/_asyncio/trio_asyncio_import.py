@@ -5,6 +5,7 @@
   other loops of a program stay as they are.
 * asyncio now runs a task only while the task's loop is the running loop of the thread. So a loop of trio-asyncio
   becomes the running loop for each step of the Trio tasks that run its callbacks.
+* Its ``run_in_executor`` only accepts its own executor. Any other executor gets the method of asyncio's loops.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import asyncio
 import functools
 import importlib
 import sys
+import threading
 import types
 import warnings
 from collections.abc import Callable, Coroutine, Generator, Iterator
@@ -36,6 +38,8 @@ _REPLACED = (
 """The functions of asyncio that trio-asyncio replaces."""
 
 _Method = Callable[..., Coroutine[Any, Any, Any]]
+_importing = threading.Lock()
+"""Keeps the Trio run of another thread from using the module before it is adapted."""
 
 
 def import_trio_asyncio() -> Any:
@@ -44,12 +48,27 @@ def import_trio_asyncio() -> Any:
     Raises:
         ImportError: it is not installed.
     """
-    if sys.modules.get("trio_asyncio") is None:
-        with _former_asyncio():
-            loop_class = importlib.import_module("trio_asyncio").BaseTrioEventLoop
-        for name in _RUN_CALLBACKS:
-            setattr(loop_class, name, _in_running_loop(getattr(loop_class, name)))
-    return sys.modules["trio_asyncio"]
+    with _importing:
+        if sys.modules.get("trio_asyncio") is None:
+            with _former_asyncio():
+                module = importlib.import_module("trio_asyncio")
+            _adapt_loops(module)
+        return sys.modules["trio_asyncio"]
+
+
+def _adapt_loops(trio_asyncio: Any) -> None:
+    """Replace the methods of trio-asyncio's loops that need it."""
+    loop_class = trio_asyncio.BaseTrioEventLoop
+    for name in _RUN_CALLBACKS:
+        setattr(loop_class, name, _in_running_loop(getattr(loop_class, name)))
+    run_in_trio_thread = loop_class.run_in_executor
+
+    def run_in_executor(loop: asyncio.BaseEventLoop, executor: Any, func: Callable[..., Any], *args: object) -> Any:
+        if executor is None or isinstance(executor, trio_asyncio.TrioExecutor):
+            return run_in_trio_thread(loop, executor, func, *args)
+        return asyncio.BaseEventLoop.run_in_executor(loop, executor, func, *args)
+
+    loop_class.run_in_executor = run_in_executor
 
 
 @contextmanager

@@ -18,8 +18,6 @@ The rules of this file:
 * The deadline of a task that waits in ``start`` is not sent with the call, because the child outlives the wait.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext

@@ -28,8 +28,6 @@ What the author of middleware notices:
   ``proceed()`` must return a result itself, or raise. If the method returns a stream, such a middleware can only raise.
 """
 
-from __future__ import annotations
-
 import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

@@ -24,8 +24,6 @@ The rules of this file:
   and closes that value at its end.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import logging

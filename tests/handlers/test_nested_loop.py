@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import trio
@@ -47,6 +48,11 @@ class Worker:
         return await asyncio.to_thread(shout)
 
     @rpcnet.rpc
+    async def through_executor(self, text: str) -> str:
+        with ThreadPoolExecutor() as pool:
+            return await asyncio.get_running_loop().run_in_executor(pool, text.upper)
+
+    @rpcnet.rpc
     async def through_timeout(self, text: str) -> str:
         try:
             async with asyncio.timeout(0.01), asyncio.TaskGroup() as group:
@@ -57,7 +63,7 @@ class Worker:
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("way", ["socket", "process", "thread", "timeout"])
+@pytest.mark.parametrize("way", ["socket", "process", "thread", "executor", "timeout"])
 async def test_a_handler_can_use_what_asyncio_offers(way):
     async with rpcnet.Node(services=[Worker()], security=SECURITY) as node:
         with trio.fail_after(30):
@@ -99,3 +105,24 @@ print(asyncio.run(main()))
 """
     done = subprocess.run([sys.executable, "-W", "error", "-c", program], capture_output=True, text=True, check=False)
     assert done.stdout.startswith("asyncio."), done.stderr
+
+
+@pytest.mark.medium
+def test_two_threads_may_need_their_first_loop_at_the_same_moment():
+    program = """
+import asyncio, threading, trio
+from concurrent.futures import ThreadPoolExecutor
+from rpcnet._asyncio.trio_asyncio_import import import_trio_asyncio
+
+both = threading.Barrier(2)
+
+async def main(number):
+    both.wait()
+    async with import_trio_asyncio().open_loop() as loop:
+        return await loop.run_aio_coroutine(asyncio.sleep(0.01, number))
+
+with ThreadPoolExecutor(2) as pool:
+    print(*pool.map(trio.run, [main] * 2, [1, 2]))
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False, timeout=120)
+    assert done.stdout.split() == ["1", "2"], done.stderr

@@ -23,8 +23,6 @@ The rules of this file:
   asks for the next result. Errors are not wrapped in an exception group.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import math

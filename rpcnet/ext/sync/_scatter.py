@@ -24,8 +24,6 @@ The rules of this file:
 * Each call has the timeout of the stub, counted from the start of that call.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
