@@ -48,7 +48,8 @@ async def example(launcher: Launcher, port: int) -> None:
     node = await launcher.serve("rpcnet", *NODE, "--bind", "127.0.0.1:0", under=traced("shop"))
     addresses = ("--seed", node.address, "--bind", f"127.0.0.1:{port}")
     gateway = await launcher.serve("rpcnet", *GATEWAY, *addresses, under=traced("gateway"))
-    token = jwt.encode({"sub": "demo", "exp": int(time.time()) + 3600}, os.environ["SHOP_JWT_KEY"])
+    key = jwt.Key.load(os.environ["SHOP_JWT_KEY"], "HS256")
+    token = jwt.encode({"sub": "demo", "exp": int(time.time()) + 3600}, key)
     print(f"TOKEN={token}", flush=True)
     await gateway.ended.wait()
 

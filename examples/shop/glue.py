@@ -26,8 +26,9 @@ def authenticate(call: rpcnet.ServerCall) -> None:
     if call.method == "Orders.sold":  # the pricing calls it for a batch of several users, so there is no token
         return
     token = call.metadata.get("authorization", "").removeprefix("Bearer ")
+    key = jwt.Key.load(os.environ["SHOP_JWT_KEY"], "HS256")
     try:
-        user.set(jwt.decode(token, os.environ["SHOP_JWT_KEY"], ["HS256"], options={"require": ["sub", "exp"]})["sub"])
+        user.set(jwt.decode(token, key, ["HS256"], options={"require": ["sub", "exp"]})["sub"])
     except jwt.InvalidTokenError:
         raise rpcnet.Unauthenticated("the token is missing, invalid or expired") from None
     sentry_sdk.set_user({"id": user.get()})

@@ -25,7 +25,6 @@ These details change when a frame is sent:
 * A time zone with a fixed offset loses its name. UTC from any library, such as pydantic or dateutil, arrives as
   ``datetime.UTC``. The exceptions are the UTC zones of zoneinfo and pytz, which are kept.
 * Labels and names whose class is a subclass of ``str``, such as those from ``read_sql_table``, arrive as plain ``str``.
-* If the receiver has pandas 2.2, a column with the dtype ``str`` arrives with the dtype ``string[pyarrow_numpy]``.
 """
 
 import contextlib

@@ -36,8 +36,10 @@ REPAIRS = [
         'assert json.loads(await anext(lines))["name"] == name',
         'while json.loads(await anext(lines)).get("name") != name: pass',
     ),
+    # PyJWT now warns of a key that is a plain string, and the tests turn warnings into errors.
+    ("tests/examples/test_shop.py", "+ seconds}, key)", '+ seconds}, jwt.Key.load(key, "HS256"))'),
 ]
-"""The same for races in the tests of that release."""
+"""The same for faults in the tests of that release."""
 
 
 def examples_in(checkout):

@@ -28,7 +28,7 @@ BUGS = {1: "Billing.checkout", 2: "Pricing.price", 3: "Orders.create"}
 
 
 def token_of(user, key=KEY, seconds=3600):
-    return jwt.encode({"sub": user, "exp": int(time.time()) + seconds}, key)
+    return jwt.encode({"sub": user, "exp": int(time.time()) + seconds}, jwt.Key.load(key, "HS256"))
 
 
 class User:
