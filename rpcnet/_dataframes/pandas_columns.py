@@ -184,7 +184,7 @@ def _categorical_dtype(labels: Any, *, ordered: bool) -> Any:
     """
     if labels.hasnans:
         raise ValueError("a category is missing")
-    getattr(labels, "_cache", {})["is_unique"] = True  # Otherwise pandas 2.2 would hash the labels anyway.
+    getattr(labels, "_cache", {})["is_unique"] = True  # Otherwise pandas may hash the labels anyway.
     return getattr(pd.CategoricalDtype, "_from_fastpath", pd.CategoricalDtype)(labels, ordered)
 
 

@@ -228,7 +228,7 @@ def _whole_adapter(annotation: Any, written: Any) -> Any | None:
         return None
     if any(map(_is_beyond_pydantic, all_parts)) or any(comes_from(piece, "msgspec") for piece in pieces):
         return None
-    if not validates_by_name():  # Before 2.11, pydantic cannot be told to accept both names and aliases.
+    if not validates_by_name():  # This version of pydantic is too old.
         return None
     try:
         return adapter_of(written)

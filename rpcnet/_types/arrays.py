@@ -345,8 +345,6 @@ def make_array(cls: type | None, typed: TypedArray) -> Any:
     if numpy is None:
         raise ValueError("got an array, which needs numpy: install and import it")
     if typed.element in ("object", "string"):
-        if typed.element == "string" and numpy.__version__.startswith("1."):
-            raise ValueError("got an array of StringDType, which needs numpy 2")
         texts = list(map(bytes.decode, bytes(typed.data).split(_END)[:-1]))
         flat = numpy.array(texts, "O" if typed.element == "object" else "T")
     else:

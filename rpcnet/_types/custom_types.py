@@ -110,8 +110,7 @@ def _library_name(cls: type) -> str:
     """Return the full name of a class if it is listed in ``_LIBRARIES``; otherwise the empty string."""
     module = cls.__module__ or ""  # It is None for a class of protobuf messages that was created at run time.
     for library, names in _LIBRARIES.items():
-        # Compare the names first, so that `getattr` only sees the names of real candidates. For example, numpy 1 would
-        # warn about `np.bool` if this function were called with the builtin `bool`.
+        # Compare the names first, so that `getattr` only sees real candidates. A library may warn of other names.
         is_candidate = cls.__name__ in names and module.startswith(library)
         if is_candidate and getattr(sys.modules.get(library), cls.__name__, None) is cls:
             return f"{library}.{cls.__name__}"

@@ -86,13 +86,11 @@ class InputKeys:
         parses_text = any(part["type"] == "json" for part in schema_parts(schema.root))
         self._kinds = {dict, list, tuple, *((str, bytes) if parses_text else ())}
         """The types of values that can contain keys. Text only can if the schema has a ``Json[...]``."""
-        # The next three facts are only collected here. `spellings.py` reads them to choose how it validates.
+        # The next two facts are only collected here. `spellings.py` reads them to choose how it validates.
         self.takes_names = any(part.get("config", {}).get("validate_by_name") for part in schema_parts(schema.root))
         """Whether any class in the schema is configured to accept the names of its fields."""
         self.has_custom_init = any(part.get("custom_init") for part in schema_parts(schema.root))
         """Whether any class in the schema has an ``__init__`` of its own."""
-        self.has_wrap = any(part["type"] == "function-wrap" for part in schema_parts(schema.root))
-        """Whether the schema has a validator with ``mode="wrap"``."""
         self._shapes: dict[int, list[_Shape]] = {}
         """The shapes that a value of a part of the schema may have, by the id of the part."""
 
@@ -101,11 +99,6 @@ class InputKeys:
         """The names of all fields that have an alias, at any depth."""
         fields = (item for part in schema_parts(self._schema.root) for item in field_schemas(part).items())
         return {name for name, field in fields if any(path != [name] for path in input_paths(name, field))}
-
-    @functools.cached_property
-    def ambiguous_names(self) -> set[str]:
-        """The names that are also the alias of another field of their class."""
-        return _ambiguous_keys(schema_parts(self._schema.root))
 
     def renamed(self, data: Any, *, is_by_name: bool, keeps_names: bool) -> Any:
         """Return the data with the keys that its classes are configured to read, which are usually the aliases.

@@ -74,7 +74,7 @@ def read_pydantic_model(cls: Any, as_json: Sequence[str] = ()) -> Model:
     """
     version = importlib.import_module("pydantic").VERSION
     if not validates_by_name():
-        raise Unsupported(f"pydantic {version} is installed, at least 2.11 is needed")
+        raise Unsupported(f"pydantic {version} is installed, at least 2.12 is needed")
     if not cls.__pydantic_complete__ and not cls.model_rebuild(raise_errors=False):
         raise Unsupported(f"{cls.__name__} names something that is not defined at module level")
     _reject_imports(cls)
@@ -142,7 +142,7 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
         validator_of(cls)(args_kwargs((), arguments), self_instance=instance, **options)
         return instance
 
-    by_name = validates_by_name()  # Before 2.11, the keys must be the constructor's parameters, not the fields' names.
+    by_name = validates_by_name()  # Otherwise the keys must be the constructor's parameters, not the fields' names.
     validate = _named_validator(cls, construct, by_alias=by_alias) if by_name else construct
 
     def build(values: _Fields) -> Any:
@@ -184,8 +184,8 @@ def _extra_attributes(value: Any) -> _Fields:
 
 
 def validates_by_name() -> bool:
-    """Return whether the installed pydantic can be told to take both names and aliases."""
-    return _version() >= (2, 11)
+    """Return whether the installed pydantic can be told to take both names and aliases, and what to do with others."""
+    return _version() >= (2, 12)
 
 
 def _version() -> tuple[int, ...]:

@@ -58,7 +58,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import importlib
 import operator
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -147,8 +146,8 @@ class _Probe:
         self.asked.clear()
         self.repeated.clear()
         self._looked_up.clear()
-        options = {} if _is_old_pydantic() else {"extra": "ignore"}  # The second key of a field is not an extra field.
-        self.outcome = outcome(validate, both, by_alias=by_alias, by_name=not by_alias, **options)
+        # The second key of a field is not an extra field.
+        self.outcome = outcome(validate, both, by_alias=by_alias, by_name=not by_alias, extra="ignore")
 
     def watched(self, text: str, fields: list[str]) -> str:
         """Return a key with this text that reports to this probe. ``fields`` are the fields that it stands for."""
@@ -220,10 +219,10 @@ class Spellings:
         """The input for the run with aliases."""
         self._named = keys.renamed(data, is_by_name=True, keeps_names=True) if is_by_name else data
         """The input for the run with names, which JSON data does not get."""
-        self._reads_both = keys.takes_names and (keys.has_custom_init or (keys.has_wrap and _is_old_pydantic()))
+        self._reads_both = keys.takes_names and keys.has_custom_init
         """Whether pydantic itself reads both spellings in a probe, so that a single lookup proves nothing.
 
-        That happens in a class that accepts names, below a custom ``__init__`` or a wrap validator of pydantic 2.11.
+        That happens in a class that accepts names, below a custom ``__init__``.
         The option by which a probe tells pydantic to read one spelling does not take effect there.
         """
 
@@ -355,10 +354,6 @@ class Spellings:
             if difference.was_sent and field in judge.respelled and field not in aliases.asked:
                 right_run = judge.needed_for(difference)
                 is_lost = difference.first is ABSENT  # The run with aliases lacks the field.
-                if is_lost and _is_old_pydantic() and field in self._keys.ambiguous_names:
-                    # Nothing is lost. The name is also another field's alias, and the run with names has read that one
-                    # key for both fields. In pydantic 2.11, probes cannot show this.
-                    is_lost = False
                 # The run with names matters if it is right about the field, or if only it has the field and neither run
                 # is evidently right.
                 if right_run is names or (right_run is None and is_lost):
@@ -384,8 +379,7 @@ class Spellings:
         def add_key(shape: Any, fields: dict[Any, Any]) -> dict[Any, Any]:
             return fields | {_MADE_UP: 0} if field in shape.fields else fields
 
-        # With "forbid", pydantic reports the key if it gets that far. pydantic 2.11 lacks this option, so the call
-        # fails there with another error, and the answer is no.
+        # With "forbid", pydantic reports the key if it gets that far.
         data = self._keys.with_keys(self._aliased, add_key)
         result = outcome(self._validate, copied_data(data), by_name=True, extra="forbid")
         return any(error["loc"][-1:] == (_MADE_UP,) for error in error_details(result))
@@ -594,10 +588,6 @@ def _keys_in(data: Any) -> Iterator[Any]:
             waiting += value
         elif type(value) is bytes or (type(value) is str and "{" in value):
             waiting.append(parsed_text(value))
-
-
-def _is_old_pydantic() -> bool:
-    return bool(importlib.import_module("pydantic").VERSION.startswith("2.11."))
 
 
 def _failed(result: Any) -> bool:

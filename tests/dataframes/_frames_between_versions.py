@@ -10,15 +10,12 @@ import rpcnet
 from rpcnet.ext.sync import connect_cluster
 from rpcnet.testing import local_cluster
 
-Flag = bool | np.bool_ if np.bool_.__name__ == "bool" else bool
-"""With numpy 1, this union needs the changelog's upgrade step."""
-
 
 @dataclasses.dataclass
 class Weights:
     rows: pd.Series
     columns: pd.Series
-    is_final: Flag = True
+    is_final: bool | np.bool_ = True
     by_id: dict[int | np.int64, str] = dataclasses.field(default_factory=lambda: {1: "a"})
 
 

@@ -20,7 +20,6 @@ import rpcnet
 
 HIDDEN = "HIDDEN"
 MASK = "**********"
-HAS_EXCLUDE_IF = not pydantic.VERSION.startswith("2.11.")
 T = TypeVar("T")
 Masked = Annotated[str, PlainSerializer(lambda text: text[-2:], return_type=str)]
 
@@ -123,7 +122,7 @@ class Everything(BaseModel):
     codes: list[Masked]
     key: SecretBytes
     salary: Salary
-    draft: str = Field(exclude_if=lambda text: HIDDEN in text) if HAS_EXCLUDE_IF else Field(exclude=True)
+    draft: str = Field(exclude_if=lambda text: HIDDEN in text)
 
 
 def everything():

@@ -4,7 +4,6 @@ import dataclasses
 
 import pydantic
 import pytest
-from _accounts import HAS_EXCLUDE_IF
 from _sites import call, in_asyncio, in_both_styles, site
 
 import rpcnet
@@ -16,9 +15,7 @@ pytestmark = pytest.mark.medium
 class Login:
     name: str = dataclasses.field(default="shop", metadata={"exclude": False})
     password: str = dataclasses.field(default="hunter2", metadata={"exclude": True})
-    hint: str = dataclasses.field(
-        default="hunter3", metadata={"exclude_if": bool} if HAS_EXCLUDE_IF else {"exclude": True}
-    )
+    hint: str = dataclasses.field(default="hunter3", metadata={"exclude_if": bool})
 
 
 class Account(pydantic.BaseModel):

@@ -54,7 +54,7 @@ class App:
         return it
 
 
-@pytest.mark.skipif(VERSION.startswith(("2.11.", "2.12.")), reason="this pydantic hides nothing inside an Iterable")
+@pytest.mark.skipif(VERSION.startswith("2.12."), reason="this pydantic hides nothing inside an Iterable")
 @in_both_styles
 @in_asyncio
 async def test_they_arrive_and_hide_what_pydantic_hides(style):

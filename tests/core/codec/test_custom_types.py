@@ -255,12 +255,7 @@ def test_a_union_reads_an_int_as_its_float_of_numpy_but_does_not_choose_between_
 @pytest.mark.parametrize(
     ("written", "sent", "value"),
     [
-        pytest.param(
-            bool | np.bool_,
-            bool,
-            True,
-            marks=pytest.mark.skipif(np.bool_.__name__ != "bool", reason="in numpy 1, the two names do not collide"),
-        ),
+        (bool | np.bool_, bool, True),
         (dict[int | np.int64, str], dict[int, str], {1: "a"}),
     ],
 )

@@ -286,6 +286,6 @@ def test_an_old_pydantic_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     class Fresh(pydantic.BaseModel):
         page: int
 
-    monkeypatch.setattr(pydantic, "VERSION", "2.10.6")
-    with pytest.raises(ConfigError, match=r"pydantic 2.10.6 is installed, at least 2.11 is needed$"):
+    monkeypatch.setattr(pydantic, "VERSION", "2.11.9")
+    with pytest.raises(ConfigError, match=r"pydantic 2.11.9 is installed, at least 2.12 is needed$"):
         check_annotation(Fresh, "here")

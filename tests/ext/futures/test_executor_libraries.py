@@ -162,7 +162,7 @@ def test_a_grid_search_has_its_serial_result(pool, monkeypatch):
     y = x[:, 0] + x[:, 1] > 1
 
     def search():
-        return selection.GridSearchCV(linear.LogisticRegression(), {"C": [0.01, 0.1, 1]}, cv=3).fit(x, y)
+        return selection.GridSearchCV(linear.RidgeClassifier(), {"alpha": [1, 100, 10_000]}, cv=3).fit(x, y)
 
     serial = search()
     with joblib.parallel_config(backend=pool.joblib_backend(), n_jobs=-1):

@@ -10,7 +10,6 @@ from __future__ import annotations
 import enum
 import functools
 import marshal
-import sys
 import typing
 from collections.abc import Callable
 from pathlib import PosixPath
@@ -21,7 +20,7 @@ from rpcnet._services.layout import in_file
 from rpcnet.ext.futures._project import paths
 
 from . import type_hints
-from .scopes import make_class, own_classes
+from .scopes import make_class
 
 Reduced: TypeAlias = Any
 """What ``__reduce__`` returns: ``(make, args)``, or ``(make, args, state, None, None, set_state)``. Loading runs
@@ -35,9 +34,6 @@ _HOOKS = ("__new__", "__setstate__", "__hash__", "__eq__")
 _DISPATCH_ATTRIBUTES = ("register", "dispatch", "registry", "_clear_cache")
 """The attributes that ``singledispatch`` itself adds to its function, and so creates again in the worker."""
 _PYDANTIC_COMPLETE = "__pydantic_complete__"
-_REUSING_PYDANTIC_CORES = ("2.33.0", "2.33.1")
-"""The versions of pydantic-core in pydantic 2.11.0 to 2.11.3. If a model is marked as complete, they ignore a pickled
-validator, and reuse the validator that the model's class already has."""
 
 
 class ReducedClass(NamedTuple):
@@ -88,26 +84,11 @@ def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], 
         attributes["__slots__"] = vars(cls)["__slots__"]
         for name in slots:
             attributes.pop(name, None)
-    is_model = _PYDANTIC_COMPLETE in vars(cls)  # Whether it is a model of pydantic.
-    if is_model:  # cloudpickle drops the flag if a base class has the same value.
+    if _PYDANTIC_COMPLETE in vars(cls):  # cloudpickle drops this flag of a model if a base class has the same value.
         attributes[_PYDANTIC_COMPLETE] = vars(cls)[_PYDANTIC_COMPLETE]
     # An enum needs no hooks, because its members are created together with the class.
     hooks = {name: attributes[name] for name in _HOOKS if name in attributes and not issubclass(cls, enum.Enum)}
-    return ReducedClass(key, (_make_model if is_model else make_class, (key, make, args)), set_state, state, hooks)
-
-
-def _make_model(key: str, make: Callable[..., type], args: tuple[Any, ...]) -> type:
-    """Create the class of a pydantic model, so that it will use the validator from its pickle.
-
-    The class is created empty, so pydantic first gives it a validator that knows no fields. Some versions would reuse
-    that validator. ``make_class`` only creates the class if this process does not have it yet. In the script itself, it
-    returns the original from ``own_classes``, which must not be changed.
-    """
-    cls = make_class(key, make, args)
-    version = getattr(sys.modules.get("pydantic_core"), "__version__", None)
-    if version in _REUSING_PYDANTIC_CORES and key not in own_classes:
-        setattr(cls, _PYDANTIC_COMPLETE, False)
-    return cls
+    return ReducedClass(key, (make_class, (key, make, args)), set_state, state, hooks)
 
 
 def _enum_body(cls: type[enum.Enum]) -> dict[str, Any]:
