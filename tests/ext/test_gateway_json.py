@@ -561,8 +561,13 @@ def test_gateways_and_nodes_of_a_release_work_with_these(commit, tmp_path):
         return [http.post("/Accounts/me", json={}).json() for _ in range(20)]
 
     unpack_release(commit, tmp_path)
+    # The release cannot import trio-asyncio. It runs a factory in an asyncio loop if any asyncio service is declared.
+    (tmp_path / "served.py").write_text(
+        "import rpcnet\nfrom _accounts import Accounts\ndef make(): return Accounts()\n"
+        "@rpcnet.service(asyncio=True)\nclass Unused:\n @rpcnet.rpc\n async def ping(self) -> None: pass"
+    )
     with ExitStack() as stack:
-        seed = json.loads(start(tmp_path, "run", "_accounts:Accounts", "--json"))["address"]
+        seed = json.loads(start(tmp_path, "run", "served:make", "--json"))["address"]
         new_gateway = gateway(ROOT)
         assert users(new_gateway) == [shown()] * 20
         assert new_gateway.get("/openapi.json").is_success

@@ -84,6 +84,10 @@ class DisguisedModule(ModuleType):
     def __new__(cls, *args: object) -> ModuleType:
         return ModuleType(*args)  # importlib creates new modules with `type(sys)(name)`.
 
+    def __getattr__(self, name: str) -> object:
+        # Without this method, Python speeds up code that runs often by reading the module's dictionary directly.
+        raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+
 
 def disguise(module: ModuleType, descriptors: dict[str, Hidden]) -> None:
     """Let descriptors decide what some attributes of a module are."""
