@@ -15,7 +15,10 @@ import pytest
 from _scripted_hosts import PATIENCE, eventually
 
 pytestmark = pytest.mark.skipif(bool(_ssh_lab.why_not()), reason=str(_ssh_lab.why_not()))
-LOCAL = "from concurrent.futures import ProcessPoolExecutor", "ProcessPoolExecutor(3)"
+LOCAL = (
+    "import multiprocessing; from concurrent.futures import ProcessPoolExecutor",
+    "ProcessPoolExecutor(3, multiprocessing.get_context('fork'))",
+)
 ON_HOSTS = (
     "from rpcnet.ext.futures import ClusterExecutor",
     "ClusterExecutor(1, hosts=['m1', 'm2', 'm3'], mirror=['data', 'params.json'], idempotent=True)",
