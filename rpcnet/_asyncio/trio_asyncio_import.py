@@ -5,6 +5,7 @@
   other loops of a program stay as they are.
 * asyncio now runs a task only while the task's loop is the running loop of the thread. So a loop of trio-asyncio
   becomes the running loop for each step of the Trio tasks that run its callbacks.
+* Since Python 3.15, a transport names the context in which the callbacks of its socket run.
 * Its ``run_in_executor`` only accepts its own executor. Any other executor gets the method of asyncio's loops.
 """
 
@@ -19,6 +20,7 @@ import types
 import warnings
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager
+from contextvars import Context
 from typing import Any
 
 import outcome
@@ -61,6 +63,8 @@ def _adapt_loops(trio_asyncio: Any) -> None:
     loop_class = trio_asyncio.BaseTrioEventLoop
     for name in _RUN_CALLBACKS:
         setattr(loop_class, name, _in_running_loop(getattr(loop_class, name)))
+    for name in ("_add_reader", "_add_writer"):
+        setattr(loop_class, name, _with_context(getattr(loop_class, name)))
     run_in_trio_thread = loop_class.run_in_executor
 
     def run_in_executor(loop: asyncio.BaseEventLoop, executor: Any, func: Callable[..., Any], *args: object) -> Any:
@@ -89,6 +93,15 @@ def _former_asyncio() -> Iterator[None]:
         events["_event_loop_policy"] = policy
         for names, name, original in originals:
             names[name] = original
+
+
+def _with_context(add: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a method that adds the callback of a socket like the given one, but also takes the callback's context."""
+
+    def adapted(loop: asyncio.AbstractEventLoop, fd: int, *call: object, context: Context | None = None) -> Any:
+        return add(loop, fd, *call) if context is None else add(loop, fd, context.run, *call)
+
+    return adapted
 
 
 def _in_running_loop(method: _Method) -> _Method:
