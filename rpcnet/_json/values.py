@@ -754,7 +754,7 @@ def _bytes(value: Any, kind: TypeSchema) -> bytes:
     try:
         text = _of_type(str, value, kind)
         padded = text if "=" in text else text + "=" * (-len(text) % 4)
-        return base64.b64decode(padded, b"-_", validate=True)
+        return base64.b64decode(padded.replace("-", "+").replace("_", "/"), validate=True)
     except ValueError:
         raise InvalidInput(f"expected bytes in base64, got {_got(value)}") from None
 
