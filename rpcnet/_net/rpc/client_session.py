@@ -981,7 +981,10 @@ class ClientSession(Session):
         self._cancelled.end_all()
         self._cancelled_streams.end_all()
         for waiter in self._calls.end_all():
-            waiter.fail(self._why_closed(never_ran=isinstance(waiter, PendingCall) and waiter.is_tentative))
+            never_ran = isinstance(waiter, PendingCall) and (
+                waiter.is_tentative or waiter.stream_id in self._long.cut_off
+            )
+            waiter.fail(self._why_closed(never_ran=never_ran))
         self.slots = {}
         while self._blocked:
             self._blocked.popleft().set()

@@ -35,7 +35,7 @@ class LongBodies:
         watermark: the unacknowledged bytes on the connection above which nothing more is passed on.
     """
 
-    __slots__ = ("_piece", "_waiting", "_watermark", "_went_last", "size")
+    __slots__ = ("_piece", "_waiting", "_watermark", "_went_last", "cut_off", "size")
 
     def __init__(self, watermark: int) -> None:
         self._watermark = watermark
@@ -46,6 +46,8 @@ class LongBodies:
         """Whether the long messages got the room of the last acknowledgement, so that the other senders are next."""
         self.size: int = 0
         """The total size of the messages, including those that are partly passed on."""
+        self.cut_off: set[int] = set()
+        """After :meth:`close`, the streams whose message lacks some bytes, so that the peer cannot have acted on it."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -109,8 +111,14 @@ class LongBodies:
         self.size -= size
         return True
 
+    def close(self) -> None:
+        """Note which messages the end of the connection cuts off, and forget all. Both of its sessions call this."""
+        # A message without further pieces only lacked the end of its stream, so the peer may have received all of it.
+        self.cut_off |= {stream_id for stream_id, (pieces, _) in self._waiting.items() if any(map(len, pieces))}
+        self.clear()
+
     def clear(self) -> None:
-        """Forget everything, because the connection has ended."""
+        """Forget all messages."""
         self._waiting.clear()
         self.size = 0
 

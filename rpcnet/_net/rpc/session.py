@@ -529,7 +529,7 @@ class Session(ABC):
         self._streams.clear()
         self._silent.clear()
         self._output.clear()
-        self._long.clear()
+        self._long.close()
         self._unopened.clear()
         self.senders.close()
         self._report_all_sent()

@@ -74,6 +74,23 @@ async def test_slow_uploads_are_refused_without_waiting_for_their_end(simulated_
     assert sorted(spare.stored) == contents
 
 
+@pytest.mark.parametrize("stop_after", [0.6, 0.8, 1.2, 2])
+async def test_uploads_that_the_server_has_not_seen_yet_run_on_another_node(simulated_cluster, stop_after):
+    caller, server, archive = await start(simulated_cluster, caller_config=SMALL_WATERMARK)
+    simulated_cluster.set_bandwidth(caller, server, ONE_SECOND_EACH / 40)
+    simulated_cluster.set_latency(caller, server, 0.1, both_ways=True)
+    spare = Archive()
+    contents = [bytes([number]) * (SIZE // 3) for number in range(4)]
+    async with trio.open_nursery() as nursery:
+        for content in contents:
+            nursery.start_soon(caller.node.stub(Archive, wait_for_worker=60).store, content)
+        await trio.sleep(stop_after)
+        await simulated_cluster.stop(server)
+        await simulated_cluster.start(1, services=lambda _: [spare])
+    assert archive.stored == []
+    assert sorted(spare.stored) == contents
+
+
 @pytest.mark.parametrize("stop_after", [0.95, 1.03, 1.1])
 @pytest.mark.parametrize("loss", [0, 0.05])
 async def test_a_call_runs_once_if_the_stop_meets_the_end_of_its_upload(simulated_cluster, stop_after, loss):
