@@ -86,9 +86,14 @@ test-torch: prepare ## Test tensors and the chat example, with the CPU build of 
 
 # The Rust tests link to the library of the Python in .venv.
 LIBPYTHON = $(shell $(BIN)/python -c 'import sysconfig; print(sysconfig.get_config_var("LIBDIR"))')
-CARGO := cd engine && PYO3_PYTHON=$(CURDIR)/$(BIN)/python cargo
+# conda-forge's Python calls itself static, but has only a shared library. So PyO3 is told of that library, if it exists.
+MINOR = $(shell $(BIN)/python -c 'import sysconfig; print(sysconfig.get_python_version())')
+PYO3_CONFIG := $(CURDIR)/$(VENV)/pyo3.txt
+SHARED = $(if $(wildcard $(LIBPYTHON)/libpython$(MINOR).so),PYO3_CONFIG_FILE=$(PYO3_CONFIG))
+CARGO = cd engine && $(SHARED) PYO3_PYTHON=$(CURDIR)/$(BIN)/python cargo
 check: $(VENV)/.installed ## Check the style, the types, the architecture, the released API and the Rust code
 ifneq ($(shell command -v cargo),)
+	@test -f $(PYO3_CONFIG) || printf '%s\n' version=$(MINOR) shared=true lib_name=python$(MINOR) lib_dir=$(LIBPYTHON) >$(PYO3_CONFIG)
 	$(CARGO) fmt --check
 	$(CARGO) clippy --quiet --locked --all-targets -- -D warnings
 	export LD_LIBRARY_PATH=$(LIBPYTHON) && $(CARGO) test --quiet --locked
