@@ -25,7 +25,7 @@ The rules of this file:
 * A caller that stops waiting tells the server, with CANCEL on a lane or with a reset of the call's own stream. Some
   tasks then wait until the server reports that the handler has ended; see ``cancelled_calls.py``.
 * When the connection ends, every caller gets ``Unavailable``. Its ``never_ran``, which makes a retry safe, is True only
-  for calls that were not sent, and for tentative calls that were not confirmed.
+  for calls that were not sent in full, and for tentative calls that were not confirmed.
 * While calls wait, :class:`LivenessCheck` detects a server that no longer answers.
 """
 
