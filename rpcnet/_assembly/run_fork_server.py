@@ -17,7 +17,6 @@ import logging
 import os
 import random
 import sys
-import threading
 import time
 from collections.abc import Sequence
 
@@ -94,8 +93,6 @@ def _renew_state(generators: Sequence[random.Random]) -> None:
         generator.seed()
     if (multiprocessing := sys.modules.get("multiprocessing")) is not None:
         multiprocessing.current_process().authkey = os.urandom(32)
-    # Older versions of Python keep the thread id of the parent.
-    vars(threading.main_thread())["_native_id"] = threading.get_native_id()
     # The field `relativeCreated` of log records counts from this time.
     vars(logging)["_startTime"] = time.time_ns()
     sys.path_importer_cache.clear()  # Directories may have been created since the server has looked for them.

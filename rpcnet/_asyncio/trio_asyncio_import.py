@@ -78,10 +78,10 @@ def _adapt_loops(trio_asyncio: Any) -> None:
 @contextmanager
 def _former_asyncio() -> Iterator[None]:
     """Give asyncio its former names for a block, and then undo what the block has replaced."""
-    package, events, tasks = vars(asyncio), vars(asyncio.events), vars(asyncio.tasks)
-    originals = [
-        (names, name, names[name]) for names in (package, events, tasks) for name in _REPLACED if name in names
-    ]
+    package = vars(asyncio)
+    events = vars(asyncio.events)
+    namespaces = (package, events, vars(asyncio.tasks))
+    originals = [(names, name, names[name]) for names in namespaces for name in _REPLACED if name in names]
     policy = events["_event_loop_policy"]
     events["BaseDefaultEventLoopPolicy"] = events["_BaseDefaultEventLoopPolicy"]
     package["AbstractChildWatcher"] = object  # The loop waits for child processes without its subclass.

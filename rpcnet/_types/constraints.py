@@ -20,7 +20,7 @@ The rules of this file:
 
 rpcnet concludes that a validator only takes strings in three cases:
 
-* The validator is ``json.loads``.
+* The validator is ``json.loads``, ``bytes.fromhex`` or ``bytearray.fromhex``.
 * It fails because the value lacks a method of ``str``.
 * It raises a ``TypeError`` such as "must be str" for a single value, such as a number.
 
@@ -436,8 +436,12 @@ def _for_parsed_values(check: Any) -> Any:
     if type(check).__name__ not in _PARSERS:
         return check
 
+    parses_hex = check.func in (bytes.fromhex, bytearray.fromhex)
+
     def parse(value: Any, otherwise: Callable[[Any], Any], *info: Any) -> Any:
         """Run the validator. If it fails only because the value is not text, return ``otherwise(value)``."""
+        if parses_hex and not isinstance(value, str):  # `fromhex` accepts bytes too, and would decode them again.
+            return otherwise(value)
         try:
             return check.func(value, *info)
         except (TypeError, AttributeError) as error:

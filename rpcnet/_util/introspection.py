@@ -13,7 +13,7 @@ from typing import Any
 
 
 def own_annotations(owner: Callable[..., Any]) -> dict[str, Any]:
-    """Return the annotations of a function, or of a class without those of its bases."""
+    """Return the annotations of a function or a class. Inherited annotations are left out."""
     by_name = annotationlib.get_annotations(owner, format=annotationlib.Format.FORWARDREF)
     if not by_name and inspect.isfunction(owner) and (wrapped := getattr(owner, "__wrapped__", None)):
         return own_annotations(wrapped)  # `functools.wraps` does not copy annotations that were assigned

@@ -204,6 +204,9 @@ def test_a_peer_cannot_skip_a_validator_by_making_it_fail(annotation: Any, value
     [
         (datetime, lambda text: datetime.fromisoformat(text.replace("/", "-")), datetime(2020, 1, 1, tzinfo=UTC)),
         (dict[str, int], json.loads, {"a": 1}),
+        (bytes, bytes.fromhex, b"a"),
+        (bytes, bytes.fromhex, b"ab"),
+        (bytes, bytearray.fromhex, b"ab"),
         (bytes, lambda text: text.encode(), b"a"),
         (int, lambda text: int(text, 16), 10),
     ],
