@@ -440,7 +440,7 @@ def _for_parsed_values(check: Any) -> Any:
 
     def parse(value: Any, otherwise: Callable[[Any], Any], *info: Any) -> Any:
         """Run the validator. If it fails only because the value is not text, return ``otherwise(value)``."""
-        if parses_hex and not isinstance(value, str):  # `fromhex` accepts bytes too, and would decode them again.
+        if parses_hex and isinstance(value, (bytes, bytearray, memoryview)):  # `fromhex` would decode them again.
             return otherwise(value)
         try:
             return check.func(value, *info)

@@ -215,6 +215,11 @@ def test_a_value_that_needs_no_parsing_passes_its_parser(validator: Any, kind: A
     assert arrives(declared(Annotated[kind, validator(parser)]), value) == value
 
 
+def test_only_bytes_skip_a_parser_of_hexadecimal_text() -> None:
+    with pytest.raises(InvalidArgument, match=r"S\.method: p: "):
+        arrives(declared(Annotated[bytes | list[int], BeforeValidator(bytes.fromhex)]), [1])
+
+
 def test_constraints_are_not_part_of_the_schema() -> None:
     assert describe_method(declared(list[PositiveInt] | None).definition) == describe_method(
         declared(list[int] | None).definition
