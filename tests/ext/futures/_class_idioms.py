@@ -234,3 +234,30 @@ def waiting(_):
     return list(Queue.DEFAULT)
 print(run(waiting, range(2)))
 """)
+
+add("defaults_of_a_dataclass")("""
+from dataclasses import MISSING, asdict, dataclass, field, fields
+@dataclass
+class Options:
+    name: str
+    size: int = 1
+    tags: list = field(default_factory=list)
+def work(name):
+    @dataclass
+    class Extended(Options):
+        depth: int = 2
+    required = [each.name for each in fields(Options) if each.default is each.default_factory is MISSING]
+    return required, asdict(Extended(name))
+print(run(work, ["a"]))
+""")
+
+add("defaults_of_a_dataclass_for_a_library", needs="pydantic")("""
+import dataclasses, pydantic
+@dataclasses.dataclass
+class Options:
+    name: str
+    size: int = 1
+def work(data):
+    return pydantic.TypeAdapter(Options).validate_python(data)
+print(run(work, [{"name": "a"}]))
+""")

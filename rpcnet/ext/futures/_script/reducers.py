@@ -1,12 +1,13 @@
 """How to pickle the parts of ordinary scripts that cloudpickle rejects or changes.
 
-These are slots, enums, pydantic models, code objects and ``singledispatch``. ``picklers.py`` calls
-the reducers of this file, which return what ``__reduce__`` would. They create an empty object first, and set its state
-afterwards, so that the state can refer to the object itself.
+These are slots, enums, pydantic models, the fields of dataclasses, code objects and ``singledispatch``. ``picklers.py``
+calls the reducers of this file, which return what ``__reduce__`` would. They create an empty object first, and set its
+state afterwards, so that the state can refer to the object itself.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import enum
 import functools
 import marshal
@@ -178,9 +179,20 @@ def _set_dispatch_state(function: Any, state: tuple[dict[type, Any], dict[str, A
         function.register(cls, implementation)
 
 
+def _missing(value: object) -> Reduced:
+    """Reduce ``dataclasses.MISSING``, which marks a field without a default. A copy would count as a default."""
+    # Since Python 3.15, other sentinels have the same type.
+    return (_loaded_missing, ()) if value is dataclasses.MISSING else NotImplemented
+
+
+def _loaded_missing() -> object:
+    return dataclasses.MISSING
+
+
 BY_TYPE: dict[type, Callable[[Any], Reduced]] = {
     PosixPath: paths.reduce_path,
     CodeType: _code,
+    type(dataclasses.MISSING): _missing,
     **type_hints.REDUCERS,
 }
 """The reducers for the instances of exactly these types."""
