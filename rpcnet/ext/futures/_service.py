@@ -51,7 +51,7 @@ from rpcnet._util.hidden import Hidden
 from ._errors import LOCAL_MANAGERS, OF_A_HOST, READ_ONLY, Failure, failure_of, is_from_manager_proxy
 from ._journal import Journal
 from ._modules.adopting import Adopter
-from ._nested import keep_joblib_in_threads, leave_shared_memory_to_script
+from ._nested import keep_joblib_in_threads, leave_shared_memory_to_script, refuse_definitions_that_children_lack
 from ._pickles import Pickle, pack, unpack
 from ._project.accesses import FileReport
 from ._project.announcer import begin_task
@@ -156,6 +156,7 @@ class Tasks:
         scopes.stand_in_for_script()
         keep_joblib_in_threads()
         leave_shared_memory_to_script()
+        refuse_definitions_that_children_lack()
         self._journal = Journal(journals.inherited(), grant.task_timeout)
         """Saves each result in a file, so that it survives a crash of this process. It also enforces the timeout."""
         self._files = watch_files()

@@ -1,0 +1,94 @@
+"""The processes that a task starts with ``multiprocessing`` get the script's definitions, or the task gets an error."""
+
+import subprocess
+import sys
+
+import pytest
+
+from _scripted_hosts import PATIENCE
+
+pytestmark = [pytest.mark.slow, pytest.mark.untraced, pytest.mark.skipif(sys.platform != "linux", reason="forks")]
+PRELUDE = """
+import functools, multiprocessing, pickle
+from concurrent.futures import ProcessPoolExecutor
+from rpcnet.ext.futures import ClusterExecutor
+
+def square(x=0):
+    return x * x
+
+@functools.cache
+def cached(x):
+    return x * x
+
+class Model:
+    def square(self, x):
+        return x * x
+
+def in_pool(function, context=multiprocessing, **options):
+    with context.Pool(1, **options) as inner:
+        return inner.map(function, [2])
+
+def in_executor():
+    with ProcessPoolExecutor(1) as inner:
+        return list(inner.map(square, [2]))
+
+def in_process():
+    child = multiprocessing.Process(target=square)
+    child.start()
+    child.join()
+    return child.exitcode
+
+def show(*tasks, **options):
+    with ClusterExecutor(1, **options) as pool:
+        for future in [pool.submit(task) for task in tasks]:
+            print(repr(future.exception() or future.result()))
+
+TASKS = [
+    lambda: in_pool(square),
+    lambda: in_pool(cached),
+    lambda: in_pool(Model().square),
+    lambda: in_pool(abs, initializer=square),
+    in_executor,
+    in_process,
+]
+"""
+
+
+def lines_of(program, directory):
+    (directory / "script.py").write_text(PRELUDE + program)
+    command = [sys.executable, "script.py"]
+    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=PATIENCE, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout.splitlines()
+
+
+@pytest.mark.parametrize("choice", ["", "multiprocessing.set_start_method('spawn')"], ids=["default", "spawn"])
+def test_a_task_that_sends_a_definition_to_a_child_without_the_script_gets_the_remedy(choice, tmp_path):
+    lines = lines_of(f"{choice}\nshow(*TASKS)", tmp_path)
+    for line, name in zip(lines, ["square", "cached", "Model", "square", "square", "square"], strict=True):
+        assert line.startswith(f"PicklingError('a process that a task starts cannot import {name},")
+        assert 'multiprocessing.set_start_method("fork")' in line
+
+
+@pytest.mark.parametrize("options", ["", "hosts=['localhost']"], ids=["local", "on a host"])
+def test_the_remedy_gives_the_children_the_definitions(options, tmp_path):
+    lines = lines_of(f"multiprocessing.set_start_method('fork')\nshow(*TASKS, {options})", tmp_path)
+    assert lines == ["[4]", "[4]", "[4]", "[2]", "[4]", "0"]
+
+
+def test_a_definition_is_not_refused_if_its_receiver_may_have_it(tmp_path):
+    program = """
+def beside_a_manager():
+    with multiprocessing.Manager():
+        return in_pool(square, multiprocessing.get_context("fork"))
+
+def as_plain_pickle():
+    with multiprocessing.Pool(1):
+        return pickle.loads(pickle.dumps(square))(2)
+
+with multiprocessing.get_context("fork").Manager() as manager:
+    models = manager.list()
+    show(beside_a_manager, as_plain_pickle, lambda: in_pool(abs), lambda: models.append(Model()))
+    print(models[0].square(2))
+"""
+    assert lines_of(program, tmp_path) == ["[4]", "4", "[2]", "None", "4"]
