@@ -18,6 +18,7 @@ task or the initializer has brought them along.
   unpickling may fail or be slow, and these methods may see another copy of the globals. Define it in a module too.
 * If objects are in each other's sets, and their hash depends on their attributes, ``pickle`` fails or builds wrong
   sets. Use lists, or let the task reach the objects through their class, as in ``Node.all``.
+* Define a ``sentinel`` of Python 3.15 in a module, because it is pickled by its name.
 * If a pydantic model names a class that the script defines later, call ``model_rebuild()`` before you submit tasks.
 * If a task defines a class, and only its body uses a global that cannot be pickled, reading that raises ``NameError``.
 * A task of a ``map`` may get two copies of a function that only two classes of its item name. If the task compares such

@@ -12,13 +12,15 @@ from __future__ import annotations
 import pickle
 import sys
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder
-from multiprocessing import context, process, reduction, resource_tracker
-from types import FunctionType, ModuleType
+from multiprocessing import resource_tracker
+from multiprocessing.context import get_spawning_popen
+from multiprocessing.pool import Pool
+from types import ModuleType
 from typing import Any
 
-from ._script.caches import CachedFunction
 from ._script.scopes import MAIN
 
 
@@ -68,30 +70,46 @@ def leave_shared_memory_to_script() -> None:
         setattr(resource_tracker, action, partial(unless_shared_memory, getattr(resource_tracker, action)))
 
 
+_is_sending_to_unforked_pool = ContextVar("is_sending_to_unforked_pool", default=False)
+
+
 def refuse_definitions_that_children_lack() -> None:
-    """Make ``multiprocessing`` raise an error when it pickles a function or a class that its receiver cannot load.
+    """Raise an error when one of the script's definitions is pickled for a new child or a ``Pool`` that is not forked.
 
     Forking by default would avoid the error. But only the user knows whether the task's libraries survive a fork.
+    Other pickles pass, because the reader of a queue or a pipe is unknown, and may be the script's own manager.
     """
+    script = vars(sys.modules[MAIN])
+    find = script["__getattr__"]  # Every pickler looks a definition up before it writes the definition's name.
 
-    def reducer_override(_pickler: pickle.Pickler, value: Any) -> Any:
-        is_definition = issubclass(type(value), (FunctionType, CachedFunction, type))
-        if is_definition and value.__module__ == MAIN and _children_lack_script():
+    def find_unless_receiver_lacks_it(name: str) -> object:
+        definition = find(name)
+        is_starting_child = get_spawning_popen() is not None  # A fork needs no pickle for that.
+        if is_starting_child or _is_sending_to_unforked_pool.get():
             raise pickle.PicklingError(
-                f"a process that a task starts cannot import {value.__qualname__}, because the script defines it; "
-                'move it to a module, or call multiprocessing.set_start_method("fork") before you create the executor'
+                f"a process that a task starts cannot import {name}, because the script defines it; move it to a "
+                'module, or fork the process: call multiprocessing.set_start_method("fork") at the top of the script'
             )
-        return NotImplemented
+        return definition
 
-    reduction.ForkingPickler.reducer_override = reducer_override  # type: ignore[method-assign]
+    script["__getattr__"] = find_unless_receiver_lacks_it
+    _mark_sending_to_unforked_pools()
 
 
-def _children_lack_script() -> bool:
-    """Return whether the children that can receive the current pickle were all started without a fork."""
-    if context.get_spawning_popen() is not None:
-        return True  # The pickle starts a new child, and a fork would need no pickle for that.
-    # A queue does not know its reader, so any child may be the receiver. `active_children()` is not used, because it
-    # reaps children, and would race with the thread of a pool that does the same.
-    children = process._children.copy()  # type: ignore[attr-defined]  # noqa: SLF001
-    methods = {getattr(child._popen, "method", None) for child in children}  # noqa: SLF001
-    return "fork" not in methods and not methods.isdisjoint(("spawn", "forkserver"))
+def _mark_sending_to_unforked_pools() -> None:
+    """Wrap the function of the thread in which each ``Pool`` pickles and sends its work."""
+    handle_tasks = Pool._handle_tasks  # type: ignore[attr-defined]  # noqa: SLF001
+
+    def handle_marked_tasks(queue: Any, put: Callable[[Any], None], results: Any, children: Any, cache: Any) -> None:
+        # The children of a `ThreadPool` are threads, which have no `_popen`.
+        launchers = [getattr(child, "_popen", None) for child in children]
+        is_unforked = any(getattr(launcher, "method", None) in ("spawn", "forkserver") for launcher in launchers)
+
+        # Only `put` is marked, because the thread also runs the user's iterator, which may load pickles of its own.
+        def marked_put(work: object) -> None:
+            with _is_sending_to_unforked_pool.set(is_unforked):
+                put(work)
+
+        handle_tasks(queue, marked_put, results, children, cache)
+
+    Pool._handle_tasks = staticmethod(handle_marked_tasks)  # type: ignore[attr-defined]  # noqa: SLF001

@@ -236,7 +236,7 @@ print(run(waiting, range(2)))
 """)
 
 add("defaults_of_a_dataclass")("""
-from dataclasses import MISSING, asdict, dataclass, field, fields
+from dataclasses import KW_ONLY, MISSING, asdict, dataclass, field, fields
 @dataclass
 class Options:
     name: str
@@ -245,6 +245,7 @@ class Options:
 def work(name):
     @dataclass
     class Extended(Options):
+        _: KW_ONLY
         depth: int = 2
     required = [each.name for each in fields(Options) if each.default is each.default_factory is MISSING]
     return required, asdict(Extended(name))

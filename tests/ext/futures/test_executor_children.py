@@ -11,6 +11,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.untraced, pytest.mark.skipif(sys.pla
 PRELUDE = """
 import functools, multiprocessing, pickle
 from concurrent.futures import ProcessPoolExecutor
+from multiprocessing.pool import ThreadPool
 from rpcnet.ext.futures import ClusterExecutor
 
 def square(x=0):
@@ -29,8 +30,21 @@ def in_pool(function, context=multiprocessing, **options):
         return inner.map(function, [2])
 
 def in_executor():
-    with ProcessPoolExecutor(1) as inner:
-        return list(inner.map(square, [2]))
+    with ProcessPoolExecutor(1, initializer=square) as inner:
+        return list(inner.map(abs, [2]))
+
+def in_joblib():
+    from joblib import Parallel, delayed
+    return Parallel(2, "multiprocessing")([delayed(square)(2)])
+
+def beside_a_fork():
+    with multiprocessing.get_context("fork").Manager():
+        return in_pool(square)
+
+def while_a_child_is_replaced():
+    with multiprocessing.Pool(1, maxtasksperchild=1) as inner:
+        inner.apply(abs, [2])
+        return inner.apply(square, [2])
 
 def in_process():
     child = multiprocessing.Process(target=square)
@@ -44,9 +58,12 @@ def show(*tasks, **options):
             print(repr(future.exception() or future.result()))
 
 TASKS = [
-    lambda: in_pool(square),
     lambda: in_pool(cached),
     lambda: in_pool(Model().square),
+    lambda: in_pool(square),
+    in_joblib,
+    beside_a_fork,
+    while_a_child_is_replaced,
     lambda: in_pool(abs, initializer=square),
     in_executor,
     in_process,
@@ -65,7 +82,7 @@ def lines_of(program, directory):
 @pytest.mark.parametrize("choice", ["", "multiprocessing.set_start_method('spawn')"], ids=["default", "spawn"])
 def test_a_task_that_sends_a_definition_to_a_child_without_the_script_gets_the_remedy(choice, tmp_path):
     lines = lines_of(f"{choice}\nshow(*TASKS)", tmp_path)
-    for line, name in zip(lines, ["square", "cached", "Model", "square", "square", "square"], strict=True):
+    for line, name in zip(lines, ["cached", "Model", *["square"] * 7], strict=True):
         assert line.startswith(f"PicklingError('a process that a task starts cannot import {name},")
         assert 'multiprocessing.set_start_method("fork")' in line
 
@@ -73,7 +90,7 @@ def test_a_task_that_sends_a_definition_to_a_child_without_the_script_gets_the_r
 @pytest.mark.parametrize("options", ["", "hosts=['localhost']"], ids=["local", "on a host"])
 def test_the_remedy_gives_the_children_the_definitions(options, tmp_path):
     lines = lines_of(f"multiprocessing.set_start_method('fork')\nshow(*TASKS, {options})", tmp_path)
-    assert lines == ["[4]", "[4]", "[4]", "[2]", "[4]", "0"]
+    assert lines == ["[4]", "[4]", "[4]", "[4]", "[4]", "4", "[2]", "[2]", "0"]
 
 
 def test_a_definition_is_not_refused_if_its_receiver_may_have_it(tmp_path):
@@ -82,13 +99,21 @@ def beside_a_manager():
     with multiprocessing.Manager():
         return in_pool(square, multiprocessing.get_context("fork"))
 
-def as_plain_pickle():
+def in_threads():
+    with ThreadPool(1) as inner:
+        return inner.map(lambda x: pickle.loads(pickle.dumps(square))(x), [2])
+
+def in_an_iterator():
+    with multiprocessing.Pool(1) as inner:
+        return list(inner.imap(abs, (pickle.loads(pickle.dumps(square))(x) for x in [2])))
+
+def to_the_script_beside_a_pool():
     with multiprocessing.Pool(1):
-        return pickle.loads(pickle.dumps(square))(2)
+        models.append(Model())
 
 with multiprocessing.get_context("fork").Manager() as manager:
     models = manager.list()
-    show(beside_a_manager, as_plain_pickle, lambda: in_pool(abs), lambda: models.append(Model()))
+    show(beside_a_manager, in_threads, in_an_iterator, to_the_script_beside_a_pool)
     print(models[0].square(2))
 """
-    assert lines_of(program, tmp_path) == ["[4]", "4", "[2]", "None", "4"]
+    assert lines_of(program, tmp_path) == ["[4]", "[4]", "[4]", "None", "4"]

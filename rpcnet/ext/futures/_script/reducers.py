@@ -1,8 +1,8 @@
 """How to pickle the parts of ordinary scripts that cloudpickle rejects or changes.
 
-These are slots, enums, pydantic models, the fields of dataclasses, code objects and ``singledispatch``. ``picklers.py``
-calls the reducers of this file, which return what ``__reduce__`` would. They create an empty object first, and set its
-state afterwards, so that the state can refer to the object itself.
+These are slots, enums, pydantic models, code objects, ``singledispatch`` and the markers of dataclasses.
+``picklers.py`` calls the reducers of this file, which return what ``__reduce__`` would. If an object has a state, they
+create an empty object first, and set its state afterwards, so that the state can refer to the object itself.
 """
 
 from __future__ import annotations
@@ -179,20 +179,23 @@ def _set_dispatch_state(function: Any, state: tuple[dict[type, Any], dict[str, A
         function.register(cls, implementation)
 
 
-def _missing(value: object) -> Reduced:
-    """Reduce ``dataclasses.MISSING``, which marks a field without a default. A copy would count as a default."""
-    # Since Python 3.15, other sentinels have the same type.
-    return (_loaded_missing, ()) if value is dataclasses.MISSING else NotImplemented
+def _dataclass_marker(value: object) -> Reduced:
+    """Reduce ``MISSING`` or ``KW_ONLY`` to its name. A copy would count as a default, or as the type of a field."""
+    for name in ("MISSING", "KW_ONLY"):
+        if value is getattr(dataclasses, name):
+            return _named_dataclass_marker, (name,)
+    return NotImplemented  # Since Python 3.15, all sentinels have the same type.
 
 
-def _loaded_missing() -> object:
-    return dataclasses.MISSING
+def _named_dataclass_marker(name: str) -> object:
+    return getattr(dataclasses, name)
 
 
 BY_TYPE: dict[type, Callable[[Any], Reduced]] = {
     PosixPath: paths.reduce_path,
     CodeType: _code,
-    type(dataclasses.MISSING): _missing,
+    type(dataclasses.MISSING): _dataclass_marker,
+    type(dataclasses.KW_ONLY): _dataclass_marker,
     **type_hints.REDUCERS,
 }
 """The reducers for the instances of exactly these types."""
