@@ -23,6 +23,17 @@ from typing import Any
 
 from ._script.scopes import MAIN
 
+_NOT_IMPORTABLE = (
+    "a process that a task starts cannot import {}, because the script defines it; move it to a module, "
+    'or fork the process: call multiprocessing.set_start_method("fork") at the top of the script'
+)
+_is_sending_to_unforked_pool = ContextVar("is_sending_to_unforked_pool", default=False)
+refusals: set[str] = set()
+"""The errors for the work that the current task could not send to a ``Pool``.
+
+A pool only raises such an error in ``get()``, which a task need not call. So the task also fails when it returns.
+"""
+
 
 class _AfterImport:
     """An import hook that configures joblib when a task imports it.
@@ -70,26 +81,25 @@ def leave_shared_memory_to_script() -> None:
         setattr(resource_tracker, action, partial(unless_shared_memory, getattr(resource_tracker, action)))
 
 
-_is_sending_to_unforked_pool = ContextVar("is_sending_to_unforked_pool", default=False)
-
-
 def refuse_definitions_that_children_lack() -> None:
     """Raise an error when one of the script's definitions is pickled for a new child or a ``Pool`` that is not forked.
 
     Forking by default would avoid the error. But only the user knows whether the task's libraries survive a fork.
-    Other pickles pass, because the reader of a queue or a pipe is unknown, and may be the script's own manager.
+    Other pickles pass, because the reader of a queue or a pipe is unknown, and may be the script's own manager. The
+    work of a ``ProcessPoolExecutor`` is among them, but that pool notices a dead child, and raises an error itself.
     """
     script = vars(sys.modules[MAIN])
-    find = script["__getattr__"]  # Every pickler looks a definition up before it writes the definition's name.
+    # `pickle` looks a definition up before it writes its name. cloudpickle and dill send its code, without a lookup.
+    find = script["__getattr__"]
 
     def find_unless_receiver_lacks_it(name: str) -> object:
         definition = find(name)
-        is_starting_child = get_spawning_popen() is not None  # A fork needs no pickle for that.
-        if is_starting_child or _is_sending_to_unforked_pool.get():
-            raise pickle.PicklingError(
-                f"a process that a task starts cannot import {name}, because the script defines it; move it to a "
-                'module, or fork the process: call multiprocessing.set_start_method("fork") at the top of the script'
-            )
+        if _is_sending_to_unforked_pool.get():
+            refusals.add(_NOT_IMPORTABLE.format(name))
+            raise pickle.PicklingError(_NOT_IMPORTABLE.format(name))
+        # `multiprocessing` only sets this while it pickles a new child, and it never pickles a forked child.
+        if get_spawning_popen() is not None:
+            raise pickle.PicklingError(_NOT_IMPORTABLE.format(name))
         return definition
 
     script["__getattr__"] = find_unless_receiver_lacks_it

@@ -39,6 +39,7 @@ from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from itertools import zip_longest
+from pickle import PicklingError
 from typing import Any, NamedTuple
 
 import attrs
@@ -51,7 +52,12 @@ from rpcnet._util.hidden import Hidden
 from ._errors import LOCAL_MANAGERS, OF_A_HOST, READ_ONLY, Failure, failure_of, is_from_manager_proxy
 from ._journal import Journal
 from ._modules.adopting import Adopter
-from ._nested import keep_joblib_in_threads, leave_shared_memory_to_script, refuse_definitions_that_children_lack
+from ._nested import (
+    keep_joblib_in_threads,
+    leave_shared_memory_to_script,
+    refusals,
+    refuse_definitions_that_children_lack,
+)
 from ._pickles import Pickle, pack, unpack
 from ._project.accesses import FileReport
 from ._project.announcer import begin_task
@@ -346,6 +352,7 @@ class _RunningChunk:
         watch = Watch(self._unsent) if len(self._results) < WATCHED_TASKS else None
         caches = CacheUse(function, args) if scopes.current.caches else None
         begin_task()  # Resets the record of the files that the current task has written.
+        refusals.clear()
         self._journal.start_clock()
         try:
             value = function(*args) if self.stored is None else self.stored.run(function, args, self._replaced_globals)
@@ -359,6 +366,8 @@ class _RunningChunk:
                 self._reports += watch.reports() + [Refilled(f"the cache of {name}()") for name in dropped]
         if misses:  # The result was computed without a mirrored file.
             raise OSError(misses[0])
+        if refusals:  # The result was computed without some work of the task's own pool.
+            raise PicklingError(min(refusals))
         self.stage = Stage.PICKLING_RESULT
         return self._pickler.pickled(value)
 

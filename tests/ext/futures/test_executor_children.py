@@ -46,6 +46,14 @@ def while_a_child_is_replaced():
         inner.apply(abs, [2])
         return inner.apply(square, [2])
 
+def without_get():
+    results = []
+    with multiprocessing.Pool(1) as inner:
+        inner.apply_async(square, [2], callback=results.append)
+        inner.close()
+        inner.join()
+    return results
+
 def in_process():
     child = multiprocessing.Process(target=square)
     child.start()
@@ -61,6 +69,7 @@ TASKS = [
     lambda: in_pool(cached),
     lambda: in_pool(Model().square),
     lambda: in_pool(square),
+    without_get,
     in_joblib,
     beside_a_fork,
     while_a_child_is_replaced,
@@ -81,8 +90,9 @@ def lines_of(program, directory):
 
 @pytest.mark.parametrize("choice", ["", "multiprocessing.set_start_method('spawn')"], ids=["default", "spawn"])
 def test_a_task_that_sends_a_definition_to_a_child_without_the_script_gets_the_remedy(choice, tmp_path):
-    lines = lines_of(f"{choice}\nshow(*TASKS)", tmp_path)
-    for line, name in zip(lines, ["cached", "Model", *["square"] * 7], strict=True):
+    *lines, of_next_task = lines_of(f"{choice}\nshow(*TASKS, lambda: in_pool(abs))", tmp_path)
+    assert of_next_task == "[2]"
+    for line, name in zip(lines, ["cached", "Model", *["square"] * 8], strict=True):
         assert line.startswith(f"PicklingError('a process that a task starts cannot import {name},")
         assert 'multiprocessing.set_start_method("fork")' in line
 
@@ -90,7 +100,7 @@ def test_a_task_that_sends_a_definition_to_a_child_without_the_script_gets_the_r
 @pytest.mark.parametrize("options", ["", "hosts=['localhost']"], ids=["local", "on a host"])
 def test_the_remedy_gives_the_children_the_definitions(options, tmp_path):
     lines = lines_of(f"multiprocessing.set_start_method('fork')\nshow(*TASKS, {options})", tmp_path)
-    assert lines == ["[4]", "[4]", "[4]", "[4]", "[4]", "4", "[2]", "[2]", "0"]
+    assert lines == [*["[4]"] * 6, "4", "[2]", "[2]", "0"]
 
 
 def test_a_definition_is_not_refused_if_its_receiver_may_have_it(tmp_path):
