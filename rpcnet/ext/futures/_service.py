@@ -49,15 +49,11 @@ from rpcnet._processes import journals
 from rpcnet._services import layout
 from rpcnet._util.hidden import Hidden
 
+from ._children import refusals, refuse_definitions_that_children_lack
 from ._errors import LOCAL_MANAGERS, OF_A_HOST, READ_ONLY, Failure, failure_of, is_from_manager_proxy
 from ._journal import Journal
 from ._modules.adopting import Adopter
-from ._nested import (
-    keep_joblib_in_threads,
-    leave_shared_memory_to_script,
-    refusals,
-    refuse_definitions_that_children_lack,
-)
+from ._nested import keep_joblib_in_threads, leave_shared_memory_to_script
 from ._pickles import Pickle, pack, unpack
 from ._project.accesses import FileReport
 from ._project.announcer import begin_task
@@ -208,6 +204,8 @@ class Tasks:
             initializer = with_complete_classes(Initializer, self._grant.initializer.reveal(), self._adopter)
             chunk.stage = Stage.INITIALIZING
             initializer.run()
+            if refusals:  # Some work of the initializer's own pool is missing.
+                raise PicklingError(min(refusals))
             self._stored = StoredObjects() or None
             after = copy_context().items()
             # Keep the variables that the initializer has set or changed.
@@ -384,6 +382,8 @@ class _RunningChunk:
             if self.stage is Stage.RUNNING:
                 # Unpickling creates a class with an empty body, which breaks a metaclass that reads the body.
                 explain_empty_bodies(error)
+            if refusals and self.stage in (Stage.INITIALIZING, Stage.RUNNING) and str(error) not in refusals:
+                error.add_note(min(refusals))  # The missing results of a pool may have caused this error.
             if isinstance(error, ModuleNotFoundError) and is_on_other_host:
                 error.add_note(layout.INSTALL)
             if isinstance(error, ValueError) and is_on_other_host and "is read-only" in str(error):  # from numpy

@@ -54,6 +54,16 @@ def without_get():
         inner.join()
     return results
 
+def without_result(*arguments, **options):
+    with ProcessPoolExecutor(1, **options) as inner:
+        inner.submit(*arguments)
+    return "done"
+
+def after_other_work():
+    with ProcessPoolExecutor(1) as inner:
+        inner.submit(abs, 2).result()
+        return list(inner.map(square, [2]))
+
 def in_process():
     child = multiprocessing.Process(target=square)
     child.start()
@@ -68,8 +78,11 @@ def show(*tasks, **options):
 TASKS = [
     lambda: in_pool(cached),
     lambda: in_pool(Model().square),
+    lambda: without_result(id, Model()),
     lambda: in_pool(square),
     without_get,
+    lambda: without_result(square),
+    after_other_work,
     in_joblib,
     beside_a_fork,
     while_a_child_is_replaced,
@@ -80,10 +93,14 @@ TASKS = [
 """
 
 
-def lines_of(program, directory):
+def run(program, directory):
     (directory / "script.py").write_text(PRELUDE + program)
     command = [sys.executable, "script.py"]
-    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=PATIENCE, check=False)
+    return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=PATIENCE, check=False)
+
+
+def lines_of(program, directory):
+    done = run(program, directory)
     assert (done.returncode, done.stderr) == (0, "")
     return done.stdout.splitlines()
 
@@ -92,15 +109,61 @@ def lines_of(program, directory):
 def test_a_task_that_sends_a_definition_to_a_child_without_the_script_gets_the_remedy(choice, tmp_path):
     *lines, of_next_task = lines_of(f"{choice}\nshow(*TASKS, lambda: in_pool(abs))", tmp_path)
     assert of_next_task == "[2]"
-    for line, name in zip(lines, ["cached", "Model", *["square"] * 8], strict=True):
+    for line, name in zip(lines, ["cached", "Model", "Model", *["square"] * 10], strict=True):
         assert line.startswith(f"PicklingError('a process that a task starts cannot import {name},")
         assert 'multiprocessing.set_start_method("fork")' in line
+
+
+@pytest.mark.parametrize(
+    ("initializer", "task", "error"),
+    [
+        ("without_get", "int", "BrokenExecutor"),
+        ("lambda: without_result(square)", "int", "BrokenExecutor"),
+        ("lambda: without_get()[0]", "int", "BrokenExecutor"),
+        ("None", "lambda: without_get()[0]", "IndexError"),
+        ("None", "lambda: in_pool(square)", "PicklingError"),
+    ],
+)
+def test_the_traceback_of_refused_work_has_the_remedy(initializer, task, error, tmp_path):
+    program = f"""
+import traceback
+with ClusterExecutor(1, initializer={initializer}) as pool:
+    traceback.print_exception(error := pool.submit({task}).exception())
+    print(type(error).__name__)
+"""
+    done = run(program, tmp_path)
+    assert done.stdout.split() == [error]
+    assert 'multiprocessing.set_start_method("fork")' in done.stderr
+
+
+def test_work_that_is_refused_during_the_shutdown_of_its_pool_fails_the_task(tmp_path):
+    program = """
+import threading
+
+def task():
+    is_shutting_down = threading.Event()
+
+    class Slow:
+        def __reduce__(self):
+            is_shutting_down.wait()
+            return int, ()
+
+    inner, is_done = ProcessPoolExecutor(1), threading.Event()
+    inner.submit(id, [Slow(), Model()]).add_done_callback(lambda _: is_done.set())
+    inner.shutdown(wait=False)
+    is_shutting_down.set()
+    return is_done.wait()
+
+show(task)
+"""
+    [line] = lines_of(program, tmp_path)
+    assert line.startswith("PicklingError('a process that a task starts cannot import Model,")
 
 
 @pytest.mark.parametrize("options", ["", "hosts=['localhost']"], ids=["local", "on a host"])
 def test_the_remedy_gives_the_children_the_definitions(options, tmp_path):
     lines = lines_of(f"multiprocessing.set_start_method('fork')\nshow(*TASKS, {options})", tmp_path)
-    assert lines == [*["[4]"] * 6, "4", "[2]", "[2]", "0"]
+    assert lines == ["[4]", "[4]", "'done'", "[4]", "[4]", "'done'", "[4]", "[4]", "[4]", "4", "[2]", "[2]", "0"]
 
 
 def test_a_definition_is_not_refused_if_its_receiver_may_have_it(tmp_path):
@@ -117,13 +180,22 @@ def in_an_iterator():
     with multiprocessing.Pool(1) as inner:
         return list(inner.imap(abs, (pickle.loads(pickle.dumps(square))(x) for x in [2])))
 
+def through_a_queue():
+    queue = multiprocessing.Queue()
+    queue.put(Model())
+    return queue.get().square(2)
+
+def in_a_forked_executor():
+    return without_result(square, mp_context=multiprocessing.get_context("fork"))
+
 def to_the_script_beside_a_pool():
     with multiprocessing.Pool(1):
         models.append(Model())
 
 with multiprocessing.get_context("fork").Manager() as manager:
     models = manager.list()
-    show(beside_a_manager, in_threads, in_an_iterator, to_the_script_beside_a_pool)
+    show(beside_a_manager, in_threads, in_an_iterator, through_a_queue, in_a_forked_executor)
+    show(to_the_script_beside_a_pool)
     print(models[0].square(2))
 """
-    assert lines_of(program, tmp_path) == ["[4]", "[4]", "[4]", "None", "4"]
+    assert lines_of(program, tmp_path) == ["[4]", "[4]", "[4]", "4", "'done'", "None", "4"]
