@@ -25,16 +25,17 @@ _NOT_IMPORTABLE = (
     'or fork the process: call multiprocessing.set_start_method("fork") at the top of the script'
 )
 _is_sending_to_unforked_pool = ContextVar("is_sending_to_unforked_pool", default=False)
+_is_sending_to_unforked_executor = ContextVar("is_sending_to_unforked_executor", default=False)
 refusals: set[str] = set()
 """The errors for the work that the current task or the initializer could not send to a pool.
 
-A pool only raises such an error when the result is read, and a task need not read it. So the task also fails when it
+A pool only raises an error when the result is read, and a task need not read it. So the task also fails when it
 returns.
 """
 
 
 def refuse_definitions_that_children_lack() -> None:
-    """Raise an error when one of the script's definitions is pickled for a new child or a pool that is not forked.
+    """Fail a task that pickles one of the script's definitions for a new child or a pool that is not forked.
 
     Other pickles pass, because the reader of a queue or a pipe is unknown, and may be the script's own manager.
     """
@@ -47,6 +48,10 @@ def refuse_definitions_that_children_lack() -> None:
         if _is_sending_to_unforked_pool.get():
             refusals.add(_NOT_IMPORTABLE.format(name))
             raise PicklingError(_NOT_IMPORTABLE.format(name))
+        # An error in this thread could hang the executor's `shutdown(cancel_futures=True)`. The child dies instead,
+        # and the executor notices that.
+        if _is_sending_to_unforked_executor.get():
+            refusals.add(_NOT_IMPORTABLE.format(name))
         # `multiprocessing` only sets this while it pickles a new child, and it never pickles a forked child.
         if get_spawning_popen() is not None:
             raise PicklingError(_NOT_IMPORTABLE.format(name))
@@ -84,7 +89,7 @@ def _mark_sending_to_unforked_executors() -> None:
     def marked_feed(*args: Any) -> None:
         *_, on_error, semaphore = args
         is_of_executor = isinstance(getattr(on_error, "__self__", None), _SafeQueue)
-        with _is_sending_to_unforked_pool.set(is_of_executor and not semaphore._is_fork_ctx):  # noqa: SLF001
+        with _is_sending_to_unforked_executor.set(is_of_executor and not semaphore._is_fork_ctx):  # noqa: SLF001
             feed(*args)
 
     Queue._feed = staticmethod(marked_feed)  # type: ignore[attr-defined]  # noqa: SLF001

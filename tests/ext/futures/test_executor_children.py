@@ -78,11 +78,8 @@ def show(*tasks, **options):
 TASKS = [
     lambda: in_pool(cached),
     lambda: in_pool(Model().square),
-    lambda: without_result(id, Model()),
     lambda: in_pool(square),
     without_get,
-    lambda: without_result(square),
-    after_other_work,
     in_joblib,
     beside_a_fork,
     while_a_child_is_replaced,
@@ -109,7 +106,7 @@ def lines_of(program, directory):
 def test_a_task_that_sends_a_definition_to_a_child_without_the_script_gets_the_remedy(choice, tmp_path):
     *lines, of_next_task = lines_of(f"{choice}\nshow(*TASKS, lambda: in_pool(abs))", tmp_path)
     assert of_next_task == "[2]"
-    for line, name in zip(lines, ["cached", "Model", "Model", *["square"] * 10], strict=True):
+    for line, name in zip(lines, ["cached", "Model", *["square"] * 8], strict=True):
         assert line.startswith(f"PicklingError('a process that a task starts cannot import {name},")
         assert 'multiprocessing.set_start_method("fork")' in line
 
@@ -122,6 +119,9 @@ def test_a_task_that_sends_a_definition_to_a_child_without_the_script_gets_the_r
         ("lambda: without_get()[0]", "int", "BrokenExecutor"),
         ("None", "lambda: without_get()[0]", "IndexError"),
         ("None", "lambda: in_pool(square)", "PicklingError"),
+        ("None", "lambda: without_result(square)", "PicklingError"),
+        ("None", "lambda: without_result(id, Model())", "PicklingError"),
+        ("None", "after_other_work", "BrokenProcessPool"),
     ],
 )
 def test_the_traceback_of_refused_work_has_the_remedy(initializer, task, error, tmp_path):
@@ -136,34 +136,35 @@ with ClusterExecutor(1, initializer={initializer}) as pool:
     assert 'multiprocessing.set_start_method("fork")' in done.stderr
 
 
-def test_work_that_is_refused_during_the_shutdown_of_its_pool_fails_the_task(tmp_path):
+def test_an_executor_that_sends_a_definition_after_it_has_cancelled_other_work_still_shuts_down(tmp_path):
     program = """
 import threading
 
 def task():
-    is_shutting_down = threading.Event()
+    is_sending, has_cancelled = threading.Event(), threading.Event()
 
     class Slow:
         def __reduce__(self):
-            is_shutting_down.wait()
+            is_sending.set()
+            has_cancelled.wait()
             return int, ()
 
-    inner, is_done = ProcessPoolExecutor(1), threading.Event()
-    inner.submit(id, [Slow(), Model()]).add_done_callback(lambda _: is_done.set())
-    inner.shutdown(wait=False)
-    is_shutting_down.set()
-    return is_done.wait()
+    inner = ProcessPoolExecutor(1)
+    inner.submit(id, [Slow(), Model()])
+    *_, last = [inner.submit(int) for _ in range(10)]
+    last.add_done_callback(lambda _: has_cancelled.set())
+    is_sending.wait()
+    inner.shutdown(cancel_futures=True)
 
 show(task)
 """
-    [line] = lines_of(program, tmp_path)
-    assert line.startswith("PicklingError('a process that a task starts cannot import Model,")
+    assert run(program, tmp_path).stdout.startswith("PicklingError('a process that a task starts cannot import Model,")
 
 
 @pytest.mark.parametrize("options", ["", "hosts=['localhost']"], ids=["local", "on a host"])
 def test_the_remedy_gives_the_children_the_definitions(options, tmp_path):
-    lines = lines_of(f"multiprocessing.set_start_method('fork')\nshow(*TASKS, {options})", tmp_path)
-    assert lines == ["[4]", "[4]", "'done'", "[4]", "[4]", "'done'", "[4]", "[4]", "[4]", "4", "[2]", "[2]", "0"]
+    lines = lines_of(f"multiprocessing.set_start_method('fork')\nshow(after_other_work, *TASKS, {options})", tmp_path)
+    assert lines == [*["[4]"] * 7, "4", "[2]", "[2]", "0"]
 
 
 def test_a_definition_is_not_refused_if_its_receiver_may_have_it(tmp_path):
