@@ -149,7 +149,8 @@ class RetryingCaller[P: Peer](PeerChoice[P]):
     def request_of(self, attempt: Attempt[P]) -> Request:
         """Return the data that all attempts of a call share. It is created on demand, since most calls have one."""
         if attempt.request is None:
-            state = RetryState(self._retry, self._budget, attempt.target.wait_for_worker)
+            is_member = self._endpoint.speaks_for_member
+            state = RetryState(self._retry, self._budget, attempt.target.wait_for_worker, is_member=is_member)
             attempt.request = Request(attempt.target, attempt.body, attempt.deadline, state, order=attempt.order)
         return attempt.request
 

@@ -21,7 +21,7 @@ How often, and when:
   Finagle's RetryBudget and gRPC's retry throttling).
 
 An *excused* attempt does not count towards ``max_attempts``, and its retry takes nothing from the budget. There are
-three kinds:
+four kinds:
 
 1. Excused for good: the first refusal by each *draining* node, which is shutting down. The reason is that an autoscaler
    stops many nodes at the same time.
@@ -29,6 +29,8 @@ three kinds:
    Such an attempt sends nothing, and connecting has a backoff of its own. At a failure after the wait, all attempts of
    this kind count after all.
 3. Excused for good: an attempt that a node has ended because the call's key has moved, up to ``_MAX_MOVES`` times.
+4. Excused for good: an attempt of a member that a node has refused because it has not heard of that member yet, up to
+   ``_MAX_REFUSALS_AS_UNKNOWN`` times. Either side may have just joined.
 """
 
 from __future__ import annotations
@@ -40,7 +42,15 @@ from typing import TYPE_CHECKING, Protocol
 import attrs
 
 from rpcnet._util.checks import between
-from rpcnet.errors import ConfigError, Internal, ResourceExhausted, StatusError, Unauthenticated, Unavailable
+from rpcnet.errors import (
+    ConfigError,
+    Internal,
+    PermissionDenied,
+    ResourceExhausted,
+    StatusError,
+    Unauthenticated,
+    Unavailable,
+)
 from rpcnet.events import NodeInfo
 
 if TYPE_CHECKING:
@@ -51,6 +61,12 @@ _NEWS_OF_MOVE = 1.0
 """Seconds that a retry waits after its key has moved. The former owner usually knows of the move before the caller."""
 _MAX_MOVES = 10
 """How often a call follows its key for free. While the nodes disagree about the owner, one move takes several tries."""
+UNKNOWN_CALLER = "is not a member whose tags this node knows"
+"""The end of the message with which ``allow=`` refuses a caller whose tags it lacks."""
+_NEWS_OF_MEMBER = 0.1
+"""Seconds that a member waits after a node has refused it as unknown. Each further wait is longer by as much."""
+_MAX_REFUSALS_AS_UNKNOWN = 14
+"""The waits after this many refusals add up to about ten seconds, which is several times what gossip needs."""
 _MAX_GROWTHS = 250
 """The wait stops growing after this many failures; a float would overflow not much later."""
 OUTAGE_MEMORY = 60.0
@@ -198,18 +214,27 @@ def _is_from_drain(error: BaseException) -> bool:
     return isinstance(error, Unavailable) and error.never_ran and error.message.endswith(" is draining")
 
 
+def _is_from_unknown_caller(error: BaseException) -> bool:
+    """Return whether ``allow=`` has refused a call because the node lacks the caller's tags."""
+    return isinstance(error, PermissionDenied) and error.never_ran and error.message.endswith(UNKNOWN_CALLER)
+
+
 class RetryState:
     """The retry state of one call.
 
     Args:
         budget: shared by the client's calls.
         wait_for_worker: seconds from the first failure for which attempts that reached no node do not count.
+        is_member: whether the caller is a member of the cluster, so that every node will learn its tags.
     """
 
-    def __init__(self, policy: RetryPolicy, budget: RetryBudget, wait_for_worker: float = 0.0) -> None:
+    def __init__(
+        self, policy: RetryPolicy, budget: RetryBudget, wait_for_worker: float = 0.0, *, is_member: bool = False
+    ) -> None:
         self._policy = policy
         self._budget = budget
         self._wait_for_worker = wait_for_worker
+        self._is_member = is_member
         self._waits_until = -math.inf
         """The end of the wait for workers."""
         self._excused_while_waiting = 0
@@ -222,6 +247,8 @@ class RetryState:
         """The id and the boot id of each node whose process this call has found to be gone; the client adds them."""
         self._n_moves = 0
         """How many attempts are excused because the call's key has moved."""
+        self._n_refusals_as_unknown = 0
+        """How many attempts are excused because their node had not heard of the caller yet."""
         self._has_doubted = False
         """Whether an attempt has already failed with a doubtful error."""
         self.failures: int = 0
@@ -243,7 +270,7 @@ class RetryState:
 
     def _count_failures(self) -> int:
         """Return the number of failed attempts, without the attempts that are excused for good."""
-        return self.failures - len(self._draining) - self._n_moves
+        return self.failures - len(self._draining) - self._n_moves - self._n_refusals_as_unknown
 
     # This method has three steps. It decides whether the failed attempt is excused, and counts the attempts that are
     # not. It then decides whether another attempt is allowed, and can help. Finally, it chooses the backoff, and pays
@@ -283,6 +310,7 @@ class RetryState:
 
         waits_for_workers = now < self._waits_until
         is_excused = self._excuse(error, waits_for_workers=waits_for_workers)
+        awaits_gossip = is_excused and _is_from_unknown_caller(error)
         counted = self._count_failures()
         if waits_for_workers:
             counted -= self._excused_while_waiting
@@ -293,7 +321,7 @@ class RetryState:
             is_useful = idempotent and not is_hopeless
             self._has_doubted = True
         else:
-            is_useful = may_retry(error, idempotent=idempotent)
+            is_useful = awaits_gossip or may_retry(error, idempotent=idempotent)
         is_exhausted = counted + self.hedges >= policy.max_attempts
         is_disabled = policy.max_attempts == 1  # This forbids a retry even after an excused attempt.
         if is_exhausted or is_disabled or not is_useful:
@@ -302,6 +330,8 @@ class RetryState:
         delay = rng.random() * policy.backoff(self.failures)
         if has_moved:
             delay = min(delay + _NEWS_OF_MOVE, (deadline - now) / 2)  # The new owner needs some of the time too.
+        elif awaits_gossip:
+            delay = _NEWS_OF_MEMBER * self._n_refusals_as_unknown
         # The retry of a job takes nothing from the budget, but ``budget_burst=0`` still turns such retries off.
         is_free = is_excused or (prospect is Prospect.JOB and policy.budget_burst > 0)
         if now + delay >= deadline or not (is_free or self._budget.withdraw()):
@@ -315,6 +345,13 @@ class RetryState:
             return True
         if isinstance(error, Unavailable) and error.key_has_moved and self._n_moves < _MAX_MOVES:
             self._n_moves += 1
+            return True
+        if (
+            self._is_member
+            and _is_from_unknown_caller(error)
+            and self._n_refusals_as_unknown < _MAX_REFUSALS_AS_UNKNOWN
+        ):
+            self._n_refusals_as_unknown += 1
             return True
         reached_no_handler = isinstance(error, (Unavailable, Unauthenticated)) and error.never_ran
         if reached_no_handler and waits_for_workers:
