@@ -2,6 +2,8 @@
 
 from collections import Counter
 from collections.abc import AsyncIterator
+from contextlib import suppress
+from functools import partial
 
 import pytest
 import trio
@@ -117,5 +119,24 @@ def test_a_member_gives_up_if_its_tags_never_arrive_and_its_caller_does_not_repe
                 await node.stub(Office, node="new").forward(1, to="n0")
             assert 10 < trio.current_time() - begun < 12
         assert runs == {1: 1}
+
+    run(scenario)
+
+
+def test_a_call_that_reaches_a_restarted_node_before_its_join_runs_once():
+    async def scenario(cluster):
+        runs = Counter()
+        seed, server, caller = await cluster.start(3, services=lambda _: [Office(runs)], tags=lambda _: STAFF)
+        await cluster.converged()
+        cluster.hold(seed, server)  # The join cannot end yet.
+        stub = caller.node.stub(Office, node=server.name)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(cluster.bounce, server, seeds=[seed.address]))
+            await trio.sleep(0.05)
+            with suppress(rpcnet.Unavailable):  # This call may still use the connection to the former process.
+                await stub.file(0)
+            await stub.file(1)
+            cluster.release(seed, server)
+        assert runs[1] == 1
 
     run(scenario)
