@@ -302,8 +302,7 @@ class RetryState:
         if not self.failures:
             self._waits_until = now + self._wait_for_worker
         self.failures += 1
-        has_moved = isinstance(error, Unavailable) and error.key_has_moved
-        if has_moved:
+        if isinstance(error, Unavailable) and error.key_has_moved:
             # The retry must reach the key's owner, even if that node was tried before. For example, the key may have
             # moved to another process of the same node.
             self._avoided = list(self._draining)
@@ -327,15 +326,20 @@ class RetryState:
         if is_exhausted or is_disabled or not is_useful:
             return None
 
-        delay = rng.random() * policy.backoff(self.failures)
-        if has_moved:
-            delay = min(delay + _NEWS_OF_MOVE, (deadline - now) / 2)  # The new owner needs some of the time too.
-        elif awaits_gossip:
-            delay = _NEWS_OF_MEMBER * self._n_refusals_as_unknown
+        delay = self._choose_delay(error, rng, time_left=deadline - now)
         # The retry of a job takes nothing from the budget, but ``budget_burst=0`` still turns such retries off.
         is_free = is_excused or (prospect is Prospect.JOB and policy.budget_burst > 0)
         if now + delay >= deadline or not (is_free or self._budget.withdraw()):
             return None
+        return delay
+
+    def _choose_delay(self, error: BaseException, rng: Random, *, time_left: float) -> float:
+        """Return the seconds to wait after an error that is retried."""
+        if _is_from_unknown_caller(error):
+            return _NEWS_OF_MEMBER * self._n_refusals_as_unknown
+        delay = rng.random() * self._policy.backoff(self.failures)
+        if isinstance(error, Unavailable) and error.key_has_moved:
+            return min(delay + _NEWS_OF_MOVE, time_left / 2)  # The new owner needs some of the time too.
         return delay
 
     def _excuse(self, error: BaseException, *, waits_for_workers: bool) -> bool:

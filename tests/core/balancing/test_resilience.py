@@ -9,7 +9,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rpcnet._core.balancing.resilience import RetryBudget, RetryPolicy, RetryState, is_insistent, may_retry
+from rpcnet._core.balancing.resilience import (
+    UNKNOWN_CALLER,
+    RetryBudget,
+    RetryPolicy,
+    RetryState,
+    is_insistent,
+    may_retry,
+)
 from rpcnet.errors import (
     Aborted,
     ConfigError,
@@ -17,6 +24,7 @@ from rpcnet.errors import (
     Internal,
     InvalidArgument,
     NoWorkers,
+    PermissionDenied,
     ResourceExhausted,
     Unauthenticated,
     Unavailable,
@@ -227,6 +235,23 @@ def test_after_a_key_has_moved_the_retry_waits_for_the_news_and_only_avoids_drai
         delays.append(delay_of(retries, error, idempotent=True))
     assert [delay >= 1 for delay in delays] == [False, False, True]
     assert retries.avoided == ("b",)
+
+
+@pytest.mark.parametrize(
+    ("is_member", "message", "never_ran", "n_retries"),
+    [
+        (True, f"a {UNKNOWN_CALLER}", True, 14),
+        (False, f"a {UNKNOWN_CALLER}", True, 0),
+        (True, f"a {UNKNOWN_CALLER}", False, 0),
+        (True, "the tags of a do not", True, 0),
+    ],
+)
+def test_only_a_member_that_is_refused_as_unknown_retries_and_needs_no_budget(is_member, message, never_ran, n_retries):
+    policy = RetryPolicy(budget_burst=0)
+    retries = RetryState(policy, RetryBudget(policy), is_member=is_member)
+    *delays, last = [delay_of(retries, PermissionDenied(message, never_ran=never_ran)) for _ in range(n_retries + 1)]
+    assert delays == pytest.approx([0.1 * (index + 1) for index in range(n_retries)])
+    assert last is None
 
 
 def test_only_a_refusal_in_a_drain_shows_that_a_node_is_draining():

@@ -102,8 +102,10 @@ def test_a_client_that_is_no_member_is_refused_at_once():
     async def scenario(cluster):
         (server,) = await cluster.start(1, services=lambda _: [Office(Counter())])
         async with rpcnet.connect(server.node.address, security=cluster.security) as connection:
-            with pytest.raises(rpcnet.PermissionDenied, match="is not a member"), trio.fail_after(1):
+            begun = trio.current_time()
+            with pytest.raises(rpcnet.PermissionDenied, match="is not a member"):
                 await connection.stub(Office).file(1)
+            assert trio.current_time() - begun < 1
 
     run(scenario)
 
