@@ -289,7 +289,7 @@ class Engine(FastConnection):
 
     def _lose(self, space: QuicPacketSpace) -> None:
         """Treat all packets in flight in a packet number space as lost, without shrinking the congestion window."""
-        sent = tuple(space.sent_packets.values())
+        sent = tuple(space.sent_packets)
         self._loss._on_packets_lost(congestion_event=False, now=0.0, packets=sent, space=space)
 
     def _update_traffic_key(

@@ -194,13 +194,19 @@ class FastConnection(ReceivingConnection):
         The queue is built anew for each call, because a loss between two probes of one flush can add streams.
         """
         self._open_windows()
-        # aioquic grants credit only on the streams in its queue.
-        self._streams_queue = self._table.queue() | self._table.limits
+        self._streams_credited = dict(self._table.limits)  # aioquic grants credit only on these streams.
+        with_output = self._table.queue()
+        # Any frame would open a stream that the peer does not allow yet.
+        self._streams_queue = {number: stream for number, stream in with_output.items() if not stream.is_blocked}
         try:
             super()._write_application(builder, network_path, now)
         finally:
-            self._table.requeue(self._streams_queue.values())
+            # aioquic removes the streams that lack credit from its queue, but the table keeps them.
+            removed = [stream for number, stream in with_output.items() if number not in self._streams_queue]
+            self._table.requeue([*removed, *self._streams_queue.values()])
             self._streams_queue.clear()
+            self._streams_waiting.clear()
+            self._streams_credited.clear()
 
     def _queue_stream(self, stream: QuicStream) -> None:
         """Leave aioquic's queue empty between flushes, because the streams report their output to the table."""
@@ -323,7 +329,8 @@ class FastConnection(ReceivingConnection):
         peer_cid = self._peer_cid.cid
         overhead = _HEADER_BYTES + len(peer_cid) + TAG_BYTES
         room = self._max_datagram_size - overhead
-        window = congestion.congestion_window - congestion.bytes_in_flight
+        # The congestion window only limits bytes. `is_full` limits the number of packets, which cost memory too.
+        window = 0 if established.space.is_full else congestion.congestion_window - congestion.bytes_in_flight
         parts: list[bytes | bytearray] = []
         handlers: Handlers = []
 

@@ -192,6 +192,7 @@ class ReceivingConnection(QuicConnection):
     def _discard_finished(self) -> None:
         """Remove streams that have ended; each allows the peer to open another (RFC 9000, 4.6)."""
         for stream_id in self._table.remove_finished():
+            self._streams_credited.pop(stream_id, None)  # aioquic's own list, which the table replaces.
             # Clients open the even ids, and servers the odd ids. So an odd id is the peer's if this side is the client.
             is_opened_by_peer = (stream_id & 1) == self._is_client
             if is_opened_by_peer:

@@ -117,7 +117,7 @@ class Recovery(QuicPacketRecovery):
             # The peer may never acknowledge such packets, so aioquic limits how many it remembers.
             self.on_packet_sent(packet=packet, space=space)
             return
-        space.sent_packets[packet.packet_number] = packet
+        space.add_sent_packet(packet)
         space.ack_eliciting_in_flight += 1
         self._time_of_last_sent_ack_eliciting_packet = now
         self._cc.on_packet_sent(packet=packet)
@@ -131,20 +131,18 @@ class Recovery(QuicPacketRecovery):
             now: the current time.
             space: the packet number space.
         """
-        sent = space.sent_packets
         largest = ranges[-1].stop - 1
         space.largest_acked_packet = max(space.largest_acked_packet, largest)
-        acked = _named_by(ranges, sent)
+        acked = [packet for numbers in ranges for packet in space.pop_sent_packets(numbers)]
         if not acked:
             return
         if self.datagram_size.n_losses:
-            self.datagram_size.on_acknowledged(max(sent[number].sent_bytes for number in acked))
+            self.datagram_size.on_acknowledged(max(packet.sent_bytes for packet in acked))
 
-        # Remove the acknowledged packets, and tell congestion control and the senders of their frames.
+        # Tell congestion control and the senders of their frames.
         on_packet_acked = self._cc.on_packet_acked
         eliciting = 0
-        for number in acked:
-            packet = sent.pop(number)
+        for packet in acked:
             if packet.is_ack_eliciting:
                 eliciting += 1
             if packet.in_flight:
@@ -158,8 +156,9 @@ class Recovery(QuicPacketRecovery):
         # packet in `acked` was *ack-eliciting*, so that the peer had to answer promptly (RFC 9002, 5.1).
         if packet.packet_number == largest and eliciting and packet.sent_time is not None:
             self._measure(now - packet.sent_time, ack_delay, now)
-        oldest_in_flight = next(iter(sent), largest + 1)
-        if oldest_in_flight <= largest:  # A later packet has overtaken it, so it may be lost.
+        self._pacer.update_rate(congestion_window=self._cc.congestion_window, smoothed_rtt=self._rtt_smoothed)
+        sent = space.sent_packets
+        if sent and sent[0].packet_number <= largest:  # A later packet has overtaken the oldest, so that may be lost.
             self._detect_loss(now=now, space=space)
         else:
             space.loss_time = None  # No packet has been overtaken, so no timer is needed to declare one lost.
@@ -184,29 +183,6 @@ class Recovery(QuicPacketRecovery):
             self._rtt_variance = latest / 2
             self._rtt_smoothed = latest
         self._cc.on_rtt_measurement(now=now, rtt=latest)
-        self._pacer.update_rate(congestion_window=self._cc.congestion_window, smoothed_rtt=self._rtt_smoothed)
-
-
-def _named_by(ranges: Sequence[range], sent: dict[int, QuicSentPacket]) -> list[int]:
-    """Return the numbers of the packets in flight that an acknowledgement covers, in ascending order.
-
-    Both the ranges and the packets are in ascending order, so one pass over both is enough.
-    """
-    named: list[int] = []
-    remaining = iter(ranges)
-    first = next(remaining)
-    start = first.start
-    stop = first.stop
-    for number in sent:
-        while number >= stop:
-            following = next(remaining, None)
-            if following is None:
-                return named
-            start = following.start
-            stop = following.stop
-        if number >= start:
-            named.append(number)
-    return named
 
 
 def read_acknowledgement(data: bytes, position: int) -> tuple[list[range], int, int] | None:

@@ -167,7 +167,7 @@ class StreamTable(dict[int, QuicStream]):
         return {stream.stream_id or 0: stream for stream in (*self.controls.values(), *self.fresh, *self.waiting)}
 
     def requeue(self, streams: Iterable[QuicStream]) -> None:
-        """Rebuild the queues after aioquic has written packets without the fast path; ``streams`` is its own queue."""
+        """Rebuild the queues after aioquic has written packets without the fast path, from ``streams`` in order."""
         converted = [stream for stream in streams if isinstance(stream, Stream)]
         self.fresh.clear()
         self.waiting = deque(stream for stream in converted if not stream.sender.buffer_is_empty)
