@@ -317,6 +317,33 @@ def test_a_blocked_stream_continues_when_the_peer_grants_credit() -> None:
     assert wire.heard[1][stream_id].ended
 
 
+def test_the_slow_path_keeps_streams_that_wait_for_credit_or_for_the_limit_of_streams() -> None:
+    wire = Wire(window_bytes=2000, on_step=lambda wire: wire.client.send_ping(0))  # A ping needs the slow path.
+    data = Random(3).randbytes(3000)
+    streams = range(0, 4 * 140, 4)  # The peer allows 128 at first.
+    for stream_id in streams:
+        wire.client.send_stream_data(stream_id, data, end_stream=True)
+    wire.run(2)
+    assert wire.closed == []
+    assert [wire.heard[1][stream_id].data for stream_id in streams[:128]] == [data] * 128
+    engines(wire)[1].allow_more_streams(128)
+    wire.run(1)
+    assert [wire.heard[1][stream_id].data for stream_id in streams] == [data] * len(streams)
+
+
+def test_no_new_data_is_sent_while_too_many_small_packets_are_unacknowledged() -> None:
+    wire = Wire()
+    client, _ = engines(wire)
+    client._loss._cc.congestion_window = 1 << 30
+    stream_id = send(wire, 0, b"x", end=False)
+    n_packets = 0
+    for _ in range(9000):
+        client.write(stream_id, b"x", end=False)
+        wire.now += 0.001
+        n_packets += len(client.datagrams_to_send(wire.now))
+    assert 8000 < n_packets <= 8192  # aioquic allows 16,384 packets and frames.
+
+
 def test_no_new_data_is_sent_beyond_the_congestion_window() -> None:
     wire = Wire(window_bytes=8 << 20)
     client, _ = engines(wire)
