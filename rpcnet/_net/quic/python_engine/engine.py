@@ -209,7 +209,7 @@ class Engine(FastConnection):
     @property
     def smoothed_rtt(self) -> float:
         """Round-trip time in seconds; 0.0 before the first measurement."""
-        return self._loss._rtt_smoothed
+        return self._loss._rtt_smoothed if self._loss._rtt_initialized else 0.0
 
     @property
     def congestion_window(self) -> int:

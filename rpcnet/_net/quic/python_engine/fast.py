@@ -201,9 +201,11 @@ class FastConnection(ReceivingConnection):
         try:
             super()._write_application(builder, network_path, now)
         finally:
-            # aioquic removes the streams that lack credit from its queue, but the table keeps them.
-            removed = [stream for number, stream in with_output.items() if number not in self._streams_queue]
-            self._table.requeue([*removed, *self._streams_queue.values()])
+            # aioquic sets a stream aside if it lacks the connection's credit, and drops one that lacks its own credit.
+            # The table keeps them all.
+            kept = self._streams_waiting | self._streams_queue
+            dropped = [stream for number, stream in with_output.items() if number not in kept]
+            self._table.requeue([*dropped, *kept.values()])
             self._streams_queue.clear()
             self._streams_waiting.clear()
             self._streams_credited.clear()
@@ -436,6 +438,7 @@ class FastConnection(ReceivingConnection):
 
     def _on_max_stream_data_delivery(self, delivery: QuicDeliveryState, stream: QuicStream) -> None:
         super()._on_max_stream_data_delivery(delivery, stream)
+        self._streams_credited.pop(stream.stream_id or 0, None)  # It would keep a removed stream alive.
         if isinstance(stream, Stream):
             self._table.has_received(stream)  # If the frame was lost, this queues the stream to grant its credit again.
 
