@@ -226,7 +226,7 @@ class Twin:
         recovery["_pto_count"] = min(recovery["_pto_count"], 10)
         congestion = {name: value for name, value in vars(self.recovery._cc).items() if name != "_rtt_monitor"}
         space = vars(self.space).copy()
-        space["sent_packets"] = list(self.space.sent_packets)
+        space["sent_packets"] = [packet.packet_number for packet in self.space.sent_packets]
         for name in ("ack_queue", "received_packets"):
             del space[name]
         return {**recovery, **congestion, **vars(self.recovery._pacer), **space, "told": self.told}
