@@ -85,7 +85,7 @@ def _mark_sending_to_unforked_executors() -> None:
     """Wrap the function of the thread in which each ``ProcessPoolExecutor`` pickles and sends its work."""
     feed = Queue._feed  # type: ignore[attr-defined]  # noqa: SLF001
 
-    # Every `multiprocessing.Queue` has such a thread. That of an executor reports its errors to a `_SafeQueue`.
+    # Every `multiprocessing.Queue` has such a thread. An executor's thread reports errors to a `_SafeQueue`.
     def marked_feed(*args: Any) -> None:
         *_, on_error, semaphore = args
         is_of_executor = isinstance(getattr(on_error, "__self__", None), _SafeQueue)

@@ -201,8 +201,8 @@ class FastConnection(ReceivingConnection):
         try:
             super()._write_application(builder, network_path, now)
         finally:
-            # aioquic sets a stream aside if it lacks the connection's credit, and drops one that lacks its own credit.
-            # The table keeps them all.
+            # If the connection has no credit left, aioquic moves a stream to `_streams_waiting`. If only the stream
+            # has no credit left, aioquic drops it from the queue. The table keeps both kinds of streams.
             kept = self._streams_waiting | self._streams_queue
             dropped = [stream for number, stream in with_output.items() if number not in kept]
             self._table.requeue([*dropped, *kept.values()])
