@@ -52,7 +52,7 @@ from rpcnet._processes.described import Described, describe
 from rpcnet._processes.homes import Homes
 from rpcnet._processes.json_descriptions import JsonDescriber
 from rpcnet._processes.logs import log_for_node, offer_own_log
-from rpcnet._processes.process_socket import Message, ProcessSocket
+from rpcnet._processes.process_socket import CANNOT_FOLLOW, Message, ProcessSocket
 from rpcnet._processes.random_states import random_states
 from rpcnet._processes.serving import ProcessServer, header_of, report_trace
 from rpcnet._processes.wear import Wear
@@ -67,7 +67,7 @@ from rpcnet._util.log_text import trace_id_of
 from rpcnet.call import CallHost, Peer, ServerCall
 from rpcnet.client import ClientHost, ClusterClient
 from rpcnet.config import HIGHEST_MESSAGE_BYTES, RpcConfig
-from rpcnet.errors import ConfigError
+from rpcnet.errors import ConfigError, JoinError
 from rpcnet.service import definition_of
 
 from .client import ClientAssembly
@@ -412,7 +412,13 @@ class WorkerProcessAssembly:
         if client is None:
             await self._node_runs.wait()
         else:
-            await client.wait_following()
+            try:
+                await client.wait_following()
+            except JoinError as error:
+                # The node may have begun to drain, and only it knows that. It will tell this process to stop. An error
+                # here would end the process with code 1, which means that work was lost.
+                self._socket.tell(Message.FAILED, (False, f"{CANNOT_FOLLOW}: {error}"))
+                return
         await self._report_readiness()
 
     async def _report_readiness(self) -> None:

@@ -47,6 +47,8 @@ SOCKET_VERSION = 3
 """Increase it once for each release that changes the messages."""
 OLDEST_NODE_VERSION = 3
 OTHER_VERSION = "has a version of rpcnet that does not work with that of its node; restart the node"
+CANNOT_FOLLOW = "cannot connect to its node"
+"""Begins the reason in a ``Message.FAILED`` after which the worker process waits for ``Message.STOP``."""
 _READ_BYTES = 120 << 10  # for a larger buffer, malloc would call mmap each time
 _JOIN_BYTES = 64 << 10
 """Pieces of output are joined into one system call up to this size. Larger pieces are not worth copying."""

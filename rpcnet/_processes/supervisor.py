@@ -102,7 +102,7 @@ from .launching import Launcher, spawn
 from .logs import log_levels
 from .pool_seat import Seat
 from .process import KeeperOfProcesses, Route, SentCall, State, StopLimits, WorkerProcess, why_not_started
-from .process_socket import Message
+from .process_socket import CANNOT_FOLLOW, Message
 from .random_states import RandomStates
 from .socket_reader import SocketReader
 
@@ -554,9 +554,10 @@ class PoolSupervisor:
             self._ended_metrics = merged([(None, self._ended_metrics), (None, process.metrics)])
             self._note_change()
         is_shutdown = process.has_entered and (self._is_closing or self._draining.is_set())
-        if is_shutdown and not process.has_clean_exit and not self._is_executor:
+        has_lost_work = is_shutdown and not process.has_clean_exit and not self._is_executor
+        if has_lost_work:
             note_lost_work()
-        if process.ready_since is not None and not process.has_stopped_on_request:
+        if has_lost_work or (process.ready_since is not None and not process.has_stopped_on_request):
             self._logged_failure = ""
             methods = ", ".join(sorted({route.method.full_name for route in process.lost}))
             detail = f"; it was running {methods}" if self._shown_app and methods else ""
@@ -568,9 +569,7 @@ class PoolSupervisor:
             return
         if message is Message.FAILED:
             is_misconfigured, reason = argument
-            process.note_failure(reason, is_misconfigured=is_misconfigured)
-            self._limit(process)  # a thread of the application may keep it from exiting
-            self._retire(process)
+            self._take_failure(process, reason, is_misconfigured=is_misconfigured)
         elif message is Message.ENTERED:
             self._check_services(process, argument)
         elif message is Message.DESCRIBE_JSON:
@@ -594,6 +593,17 @@ class PoolSupervisor:
             if process.code is not None:
                 self._recent_code.renew(process.digest, process.code)
         self._note_change()
+
+    def _take_failure(self, process: WorkerProcess, reason: str, *, is_misconfigured: bool) -> None:
+        """Record why a process cannot serve, and see to it that the process ends."""
+        if reason.startswith(CANNOT_FOLLOW):
+            if not self._draining.is_set():  # A node that drains refuses the connection on purpose.
+                process.note_failure(reason, is_misconfigured=is_misconfigured)
+            self._stop(process)
+        else:
+            process.note_failure(reason, is_misconfigured=is_misconfigured)
+            self._limit(process)  # a thread of the application may keep it from exiting
+            self._retire(process)
 
     def _check_services(self, process: WorkerProcess, services: Sequence[Described]) -> None:
         """Let a process that has entered its services go on, unless its methods differ from the node's."""
