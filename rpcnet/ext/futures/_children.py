@@ -9,12 +9,15 @@ Forking by default would avoid the error. But only the user knows whether the ta
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures.process import _SafeQueue
 from contextvars import ContextVar
+from functools import wraps
+from inspect import signature
 from multiprocessing.context import get_spawning_popen
 from multiprocessing.pool import Pool
 from multiprocessing.queues import Queue
+from multiprocessing.reduction import ForkingPickler
 from pickle import PicklingError
 from typing import Any
 
@@ -59,6 +62,8 @@ def refuse_definitions_that_children_lack() -> None:
 
     script["__getattr__"] = find_unless_receiver_lacks_it
     _mark_sending_to_unforked_pools()
+    for method in ("apply_async", "map_async", "starmap_async"):
+        _check_function_early(method)
     _mark_sending_to_unforked_executors()
 
 
@@ -67,9 +72,7 @@ def _mark_sending_to_unforked_pools() -> None:
     handle_tasks = Pool._handle_tasks  # type: ignore[attr-defined]  # noqa: SLF001
 
     def handle_marked_tasks(queue: Any, put: Callable[[Any], None], results: Any, children: Any, cache: Any) -> None:
-        # The children of a `ThreadPool` are threads, which have no `_popen`.
-        launchers = [getattr(child, "_popen", None) for child in children]
-        is_unforked = any(getattr(launcher, "method", None) in ("spawn", "forkserver") for launcher in launchers)
+        is_unforked = _are_unforked(children)
 
         # Only `put` is marked, because the thread also runs the user's iterator, which may load pickles of its own.
         def marked_put(work: object) -> None:
@@ -79,6 +82,32 @@ def _mark_sending_to_unforked_pools() -> None:
         handle_tasks(queue, marked_put, results, children, cache)
 
     Pool._handle_tasks = staticmethod(handle_marked_tasks)  # type: ignore[attr-defined]  # noqa: SLF001
+
+
+def _are_unforked(children: Iterable[object]) -> bool:
+    """Return whether the children of a ``Pool`` are processes that were not forked."""
+    # The children of a `ThreadPool` are threads, which have no `_popen`.
+    launchers = [getattr(child, "_popen", None) for child in children]
+    return any(getattr(launcher, "method", None) in ("spawn", "forkserver") for launcher in launchers)
+
+
+def _check_function_early(method: str) -> None:
+    """Let a method of ``Pool`` raise immediately if it cannot send its function, and nothing would report that.
+
+    The pool never calls the ``callback`` of work that it could not send, so a task that waits for it would never end.
+    """
+    submit = getattr(Pool, method)
+    parameters = signature(submit)
+
+    @wraps(submit)
+    def checked_submit(pool: Any, /, *args: Any, **kwargs: Any) -> Any:
+        given = parameters.bind(pool, *args, **kwargs).arguments
+        if given.get("callback") and not given.get("error_callback") and _are_unforked(pool._pool):  # noqa: SLF001
+            with _is_sending_to_unforked_pool.set(True):  # noqa: FBT003 - positional only
+                ForkingPickler.dumps(given["func"])
+        return submit(pool, *args, **kwargs)
+
+    setattr(Pool, method, checked_submit)
 
 
 def _mark_sending_to_unforked_executors() -> None:

@@ -9,7 +9,7 @@ from _scripted_hosts import PATIENCE
 
 pytestmark = [pytest.mark.slow, pytest.mark.untraced, pytest.mark.skipif(sys.platform != "linux", reason="forks")]
 PRELUDE = """
-import functools, multiprocessing, pickle
+import functools, multiprocessing, pickle, queue
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing.pool import ThreadPool
 from rpcnet.ext.futures import ClusterExecutor
@@ -49,10 +49,16 @@ def while_a_child_is_replaced():
 def without_get():
     results = []
     with multiprocessing.Pool(1) as inner:
-        inner.apply_async(square, [2], callback=results.append)
+        inner.apply_async(square, [2], callback=results.append, error_callback=id)
         inner.close()
         inner.join()
     return results
+
+def waiting_for_callback(method, function, arguments):
+    results = queue.Queue()
+    with multiprocessing.Pool(1) as inner:
+        getattr(inner, method)(function, arguments, callback=results.put)
+        return results.get()
 
 def without_result(*arguments, **options):
     with ProcessPoolExecutor(1, **options) as inner:
@@ -83,6 +89,9 @@ TASKS = [
     in_joblib,
     beside_a_fork,
     while_a_child_is_replaced,
+    lambda: [waiting_for_callback("apply_async", square, [2])],
+    lambda: waiting_for_callback("map_async", functools.partial(square), [2]),
+    lambda: waiting_for_callback("starmap_async", square, [[2]]),
     lambda: in_pool(abs, initializer=square),
     in_executor,
     in_process,
@@ -106,7 +115,7 @@ def lines_of(program, directory):
 def test_a_task_that_sends_a_definition_to_a_child_without_the_script_gets_the_remedy(choice, tmp_path):
     *lines, of_next_task = lines_of(f"{choice}\nshow(*TASKS, lambda: in_pool(abs))", tmp_path)
     assert of_next_task == "[2]"
-    for line, name in zip(lines, ["cached", "Model", *["square"] * 8], strict=True):
+    for line, name in zip(lines, ["cached", "Model", *["square"] * 11], strict=True):
         assert line.startswith(f"PicklingError('a process that a task starts cannot import {name},")
         assert 'multiprocessing.set_start_method("fork")' in line
 
@@ -164,7 +173,7 @@ show(task)
 @pytest.mark.parametrize("options", ["", "hosts=['localhost']"], ids=["local", "on a host"])
 def test_the_remedy_gives_the_children_the_definitions(options, tmp_path):
     lines = lines_of(f"multiprocessing.set_start_method('fork')\nshow(after_other_work, *TASKS, {options})", tmp_path)
-    assert lines == [*["[4]"] * 7, "4", "[2]", "[2]", "0"]
+    assert lines == [*["[4]"] * 7, "4", *["[4]"] * 3, "[2]", "[2]", "0"]
 
 
 def test_a_definition_is_not_refused_if_its_receiver_may_have_it(tmp_path):
@@ -196,7 +205,8 @@ def to_the_script_beside_a_pool():
 with multiprocessing.get_context("fork").Manager() as manager:
     models = manager.list()
     show(beside_a_manager, in_threads, in_an_iterator, through_a_queue, in_a_forked_executor)
+    show(lambda: waiting_for_callback("apply_async", abs, [-4]))
     show(to_the_script_beside_a_pool)
     print(models[0].square(2))
 """
-    assert lines_of(program, tmp_path) == ["[4]", "[4]", "[4]", "4", "'done'", "None", "4"]
+    assert lines_of(program, tmp_path) == ["[4]", "[4]", "[4]", "4", "'done'", "4", "None", "4"]
