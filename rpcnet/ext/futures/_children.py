@@ -103,7 +103,7 @@ def _check_function_early(method: str) -> None:
     def checked_submit(pool: Any, /, *args: Any, **kwargs: Any) -> Any:
         given = parameters.bind(pool, *args, **kwargs).arguments
         if given.get("callback") and not given.get("error_callback") and _are_unforked(pool._pool):  # noqa: SLF001
-            with _is_sending_to_unforked_pool.set(True):  # noqa: FBT003 - positional only
+            with _is_sending_to_unforked_pool.set(True):
                 ForkingPickler.dumps(given["func"])
         return submit(pool, *args, **kwargs)
 
