@@ -211,6 +211,8 @@ class WorkerProcessAssembly:
         """Seconds that the service objects have for leaving, unless ``Message.STOP`` says otherwise."""
         self._reports_leaving = False
         """Whether the node wants to know when this process begins and ends to leave its services."""
+        self._node_stops_failed_start: bool = settings.get("stops_failed_start", False)
+        """Whether the node answers ``CANNOT_FOLLOW`` with ``Message.STOP``. A node of 0.12.0 does not."""
         config = RpcConfig(**settings["rpc"])
         self._config = config
         self._client_middleware = homes.in_main_thread(lambda: import_middleware(settings["client_middleware"]))
@@ -415,8 +417,10 @@ class WorkerProcessAssembly:
             try:
                 await client.wait_following()
             except JoinError as error:
-                # The node may have begun to drain, and only it knows that. It will tell this process to stop. An error
-                # here would end the process with code 1, which means that work was lost.
+                if not self._node_stops_failed_start:
+                    raise
+                # Only the node knows whether it has refused the connection because it drains. So report the error, and
+                # wait for `Message.STOP`. Raising would end the process with code 1, which means that work was lost.
                 self._socket.tell(Message.FAILED, (False, f"{CANNOT_FOLLOW}: {error}"))
                 return
         await self._report_readiness()

@@ -408,9 +408,9 @@ class WorkerProcess:
         self.failure = reason
         self.is_misconfigured = is_misconfigured
 
-    def reject(self, reason: str) -> None:
-        """Stop a starting process whose services differ from the node's. Its start counts as failed when it exits."""
-        self.note_failure(reason, is_misconfigured=True)
+    def reject(self, reason: str, *, is_misconfigured: bool = True) -> None:
+        """Stop a process that has entered its services, but cannot serve. Its start counts as failed when it exits."""
+        self.note_failure(reason, is_misconfigured=is_misconfigured)
         self._tell_to_stop()
 
     def supersede(self) -> None:
@@ -490,7 +490,8 @@ class WorkerProcess:
             try:
                 if self.failure:  # it was killed while it was spawned
                     return
-                self.tell(Message.START, {**settings, "version": SOCKET_VERSION, "hands_keys_over": True})
+                abilities = {"version": SOCKET_VERSION, "hands_keys_over": True, "stops_failed_start": True}
+                self.tell(Message.START, {**settings, **abilities})
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._socket.keep_sending)
                     nursery.start_soon(self._receive, self._socket)

@@ -48,7 +48,7 @@ SOCKET_VERSION = 3
 OLDEST_NODE_VERSION = 3
 OTHER_VERSION = "has a version of rpcnet that does not work with that of its node; restart the node"
 CANNOT_FOLLOW = "cannot connect to its node"
-"""Begins the reason in a ``Message.FAILED`` after which the worker process waits for ``Message.STOP``."""
+"""If the reason in a ``Message.FAILED`` begins with this text, the worker process waits for ``Message.STOP``."""
 _READ_BYTES = 120 << 10  # for a larger buffer, malloc would call mmap each time
 _JOIN_BYTES = 64 << 10
 """Pieces of output are joined into one system call up to this size. Larger pieces are not worth copying."""
@@ -73,7 +73,7 @@ class Message(enum.IntEnum):
     START = 0
     """To the worker process: what to load, and its limits."""
     FAILED = 1
-    """To the node: whether a setting is to blame, and the traceback or the reason."""
+    """To the node: whether a setting is to blame, and the traceback or the reason. See also ``CANNOT_FOLLOW``."""
     ENTERED = 2
     """To the node: the descriptions of the services, which have been entered."""
     NODE_RUNS = 3

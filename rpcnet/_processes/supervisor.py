@@ -596,14 +596,15 @@ class PoolSupervisor:
 
     def _take_failure(self, process: WorkerProcess, reason: str, *, is_misconfigured: bool) -> None:
         """Record why a process cannot serve, and see to it that the process ends."""
-        if reason.startswith(CANNOT_FOLLOW):
-            if not self._draining.is_set():  # A node that drains refuses the connection on purpose.
-                process.note_failure(reason, is_misconfigured=is_misconfigured)
-            self._stop(process)
-        else:
+        if not reason.startswith(CANNOT_FOLLOW):
             process.note_failure(reason, is_misconfigured=is_misconfigured)
             self._limit(process)  # a thread of the application may keep it from exiting
             self._retire(process)
+        elif self._draining.is_set():  # The node has refused the connection on purpose, so nothing has failed.
+            self._stop(process)
+        else:
+            process.reject(reason, is_misconfigured=is_misconfigured)
+            self._limit(process)
 
     def _check_services(self, process: WorkerProcess, services: Sequence[Described]) -> None:
         """Let a process that has entered its services go on, unless its methods differ from the node's."""
@@ -709,6 +710,8 @@ class PoolSupervisor:
             has_worked = await self._replace(seat)
             if self._wants_reload:
                 return  # A newer reload begins again with the first seat.
+            if self._is_closing or self._draining.is_set():
+                return  # The shutdown ends the reload, which has not failed.
             if not has_worked:
                 # With the new arguments, a process that crashes later could not restart either.
                 self.settings._arguments = self._working_arguments  # noqa: SLF001 - as above

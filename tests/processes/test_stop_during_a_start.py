@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import signal
+
 import pytest
 import trio
 from _pools import command, connected, needs_workers, until
@@ -86,8 +89,27 @@ async def refuse(self):
 if IS_LATE:
     ClusterFollower.enter = refuse
 """
-    (tmp_path / "shop.py").write_text(SHOP.format(last_step="pass") + refusing, "utf-8")
+    slow_exit = "time.sleep(0.5); print('saved')"  # This takes longer than the first pause before a restart.
+    (tmp_path / "shop.py").write_text(SHOP.format(last_step=slow_exit) + refusing, "utf-8")
     (tmp_path / "the start").touch()
     async with command(*RUN, directory=tmp_path) as (_, output):
         await until(lambda: "cannot connect to its node: the port is blocked" in output())
-        await until(lambda: output().count("has left with None") > 1)  # The node has tried again.
+        await until(lambda: output().count("for the start") > 1)  # The node has tried again.
+        assert re.findall("for the start|left with None|saved|cannot connect", output())[:4] == [
+            "for the start",
+            "left with None",
+            "saved",
+            "cannot connect",
+        ]
+
+
+async def test_a_reload_that_the_stop_ends_is_no_failure(tmp_path):
+    (tmp_path / "shop.py").write_text(SHOP.format(last_step="pass"), "utf-8")
+    async with command(*RUN[:4], "--workers=1", directory=tmp_path) as (process, output):
+        await until(lambda: "ready:" in output())
+        (tmp_path / "shop.py").write_text(SHOP.format(last_step="pass") + "IS_LATE = True", "utf-8")
+        process.send_signal(signal.SIGHUP)
+        await until(lambda: "for the start" in output())
+        process.terminate()
+        assert await process.wait() == 0
+        assert "ERROR" not in output()
