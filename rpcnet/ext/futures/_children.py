@@ -8,16 +8,17 @@ Forking by default would avoid the error. But only the user knows whether the ta
 
 from __future__ import annotations
 
+import pickle
 import sys
 from collections.abc import Callable, Iterable
 from concurrent.futures.process import _SafeQueue
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import wraps
 from inspect import signature
 from multiprocessing.context import get_spawning_popen
 from multiprocessing.pool import Pool
 from multiprocessing.queues import Queue
-from multiprocessing.reduction import ForkingPickler
 from pickle import PicklingError
 from typing import Any
 
@@ -92,9 +93,10 @@ def _are_unforked(children: Iterable[object]) -> bool:
 
 
 def _check_function_early(method: str) -> None:
-    """Let a method of ``Pool`` raise immediately if it cannot send its function, and nothing would report that.
+    """Let a method of ``Pool`` raise immediately if its function is refused, and it only has a ``callback``.
 
-    The pool never calls the ``callback`` of work that it could not send, so a task that waits for it would never end.
+    The pool never calls the ``callback`` of work that it could not send. Without an ``error_callback``, a task that
+    waits for that call would never end.
     """
     submit = getattr(Pool, method)
     parameters = signature(submit)
@@ -102,9 +104,14 @@ def _check_function_early(method: str) -> None:
     @wraps(submit)
     def checked_submit(pool: Any, /, *args: Any, **kwargs: Any) -> Any:
         given = parameters.bind(pool, *args, **kwargs).arguments
-        if given.get("callback") and not given.get("error_callback") and _are_unforked(pool._pool):  # noqa: SLF001
-            with _is_sending_to_unforked_pool.set(True):
-                ForkingPickler.dumps(given["func"])
+        has_only_callback = given.get("callback") is not None and given.get("error_callback") is None
+        # A subclass may have another pickler.
+        if has_only_callback and type(pool) is Pool and _are_unforked(vars(pool)["_pool"]):
+            # The pool reports other errors itself. Its own pickler would duplicate descriptors for a receiver.
+            with _is_sending_to_unforked_pool.set(True), suppress(Exception):
+                pickle.dumps(given["func"])
+            if refusals:
+                raise PicklingError(min(refusals))
         return submit(pool, *args, **kwargs)
 
     setattr(Pool, method, checked_submit)

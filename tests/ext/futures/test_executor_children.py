@@ -145,6 +145,28 @@ with ClusterExecutor(1, initializer={initializer}) as pool:
     assert 'multiprocessing.set_start_method("fork")' in done.stderr
 
 
+def test_the_check_of_a_function_with_a_callback_has_no_side_effects(tmp_path):
+    program = """
+def through_a_pipe():
+    reader, writer = multiprocessing.Pipe(duplex=False)
+    with multiprocessing.Pool(1) as inner, writer:
+        inner.apply_async(writer.send, [4], callback=id).get()
+    try:
+        reader.recv(), reader.recv()
+    except EOFError:
+        return "closed"
+
+def with_a_lambda():
+    with multiprocessing.Pool(1) as inner:
+        result = inner.apply_async(lambda: 1, callback=id)
+        result.wait()
+        return result.successful()
+
+show(through_a_pipe, with_a_lambda)
+"""
+    assert lines_of(program, tmp_path) == ["'closed'", "False"]
+
+
 def test_an_executor_that_sends_a_definition_after_it_has_cancelled_other_work_still_shuts_down(tmp_path):
     program = """
 import threading
