@@ -184,7 +184,7 @@ class Narrowing:
     text: str
 
     def __attrs_post_init__(self) -> None:
-        if self.text.startswith("0"):
+        if self.text:
             object.__setattr__(self, "text", 0)
 
 
