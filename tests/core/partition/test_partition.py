@@ -507,6 +507,21 @@ def test_a_halted_side_does_not_become_writable_by_waiting() -> None:
     assert (node.take(), node.writable) == (["healed abc"], True)
 
 
+@pytest.mark.parametrize(("is_halted", "lost", "writable"), [(True, "ab", False), (False, "", True)])
+def test_a_halted_node_without_generations_only_drops_forgotten_voters_beside_a_node_that_continues(
+    is_halted: bool, lost: str, writable: bool
+) -> None:
+    node = watcher("c", "ab", least_lost=1, lost_share=0.0)
+    node.loses("ab")
+    node.settle()
+    node.reaps("ab")
+    node.passes(60)
+    assert (names(node.machine.snapshot().lost), node.writable) == ("ab", False)
+    node.joined(info("x", halted=is_halted))
+    node.passes(60)
+    assert (names(node.machine.snapshot().lost), node.writable) == (lost, writable)
+
+
 def test_a_few_failed_nodes_lose_their_votes_at_the_next_stable_point() -> None:
     node = watcher("a", "bcde")
     for dead in "edc":
