@@ -42,9 +42,9 @@ SERVICE_MEMORY = 3600.0
 """Seconds for which a service that has lost its last node is shown as missing. It may have been retired on purpose."""
 
 _SAME_MOMENT = 2.0
-"""Seconds by which the start of a member's state may vary and still count as unchanged.
+"""Seconds by which two times may differ and still count as the same moment.
 
-The start is computed from an age, so it is slightly different in each report.
+The time of an event and the start of a member's state are computed from an age, so they include the report's delay.
 """
 _AFTER_OUTAGE = 30.0
 """Seconds after an outage in which a member that turns out to be gone counts as lost in that outage."""
@@ -110,6 +110,8 @@ class Board:
     """When the members were last read. Each message to a page includes this time, so it counts as no change."""
     _joined: dict[str, _Joined] = attrs.field(factory=dict, init=False)
     """The members that have joined, and have not failed or left since, by their ids."""
+    _last_event_at: float = attrs.field(default=-math.inf, init=False)
+    """The time of the event that has arrived last."""
     _lost_contact_at: float = attrs.field(default=-math.inf, init=False)
     """When the latest series of failed attempts to read the members began."""
     _without_contact_at: float = attrs.field(default=-math.inf, init=False)
@@ -242,6 +244,10 @@ class Board:
         node = _node_of(event)
         node_id = node.get("id", "")
         time = now - event.age
+        # Events arrive in their true order, but pages sort them by time. Different delays must not swap two of them.
+        if time < self._last_event_at < time + _SAME_MOMENT:
+            time = self._last_event_at
+        self._last_event_at = time
         if event.kind == "NodeJoined" and node_id in self._joined:
             self._add_loss(node_id, self._joined[node_id], time)  # Its departure was missed.
         if event.kind in ("NodeJoined", "NodeRecovered", "NodeReplaced"):

@@ -182,6 +182,27 @@ def test_a_failure_is_told_once_even_if_its_event_is_later_than_the_members() ->
     assert told(board) == ["NodeJoined a", "NodeFailed a"]
 
 
+def listed(board: Board) -> list[tuple[str, float]]:
+    """Return the events in the order of the page, which sorts them by their times."""
+    events = sorted((event for _, event in board.events), key=lambda event: event["time"])
+    return [(event["kind"], event["time"]) for event in events]
+
+
+@pytest.mark.parametrize("delay", [0.005, 1.5])
+def test_events_keep_their_order_if_the_first_one_was_delayed_on_its_way(delay: float) -> None:
+    board = Board()
+    for kind, age in ("NodeSuspected", 0.0), ("NodeFailed", delay - 0.001), ("NodeRecovered", delay - 0.002):
+        board.take_event(attrs.evolve(joined(ALIVE, 1), kind=kind, age=age), NOON + delay)
+    assert [kind for kind, _ in listed(board)] == ["NodeSuspected", "NodeFailed", "NodeRecovered"]
+
+
+def test_an_old_event_from_a_new_stream_keeps_its_time() -> None:
+    board = Board()
+    board.take_event(attrs.evolve(joined(ALIVE, 1), kind="NodeFailed"), NOON)
+    board.take_event(attrs.evolve(joined(OTHER, 1), age=60.0), NOON + 5)
+    assert listed(board) == [("NodeJoined", NOON - 55), ("NodeFailed", NOON)]
+
+
 def test_a_service_that_has_lost_its_last_node_keeps_its_row_for_an_hour() -> None:
     board = Board()
     board.take_members([ALIVE], NOON)
