@@ -189,7 +189,6 @@ def test_jobs_and_their_subprocesses_get_a_package_that_was_rebuilt_at_its_url(t
 @pytest.mark.untraced
 def test_editable_projects_of_pip_and_uv_are_copied_with_their_versions(tmp_path):
     uv, python = pytest.importorskip("uv").find_uv_bin(), str(tmp_path / "venv/bin/python")
-    pytest.importorskip("setuptools", "70.1")
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
     [site] = tmp_path.glob("venv/lib/*/site-packages")
     write(site, {"tests.pth": f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})"} | files_of("base"))
