@@ -636,7 +636,9 @@ def test_the_file_that_a_failed_task_has_cut_short_is_kept_whole(run, project, f
 
 
 @slow
-@pytest.mark.parametrize("commit", ["78102eb0", "3835ebd9", "c9d0afcd"], ids=["0.7.0", "0.8.0", "0.12.0"])
+@pytest.mark.parametrize(
+    "commit", ["78102eb0", "3835ebd9", "c9d0afcd", "cafcf959"], ids=["0.7.0", "0.8.0", "0.12.0", "0.13.0"]
+)
 def test_a_tree_that_a_release_has_left_is_fetched_completely(run, project, tmp_path, commit):
     unpack_release(commit, old := tmp_path / "old")
     program = """
