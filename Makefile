@@ -223,13 +223,14 @@ $(VENV)/.installed-demo: pyproject.toml $(CONSTRAINTS) | $(BIN)/pip
 	$(INSTALL) '.[cli]'
 	@touch $@
 
-# The last release needs these packages instead of, or besides, those in .venv: see tests/test_released_api.py.
-$(VENV)/last-release/.installed: Makefile | $(BIN)/pip
+# Releases up to 0.12.0 write the mirrored trees that a test opens. They need these packages instead of, or besides,
+# those in .venv: see tests/test_released_api.py.
+$(VENV)/older-packages/.installed: Makefile | $(BIN)/pip
 	rm -rf $(@D)
 	$(PIP) --no-deps --target $(@D) aioquic==1.9.3 service-identity==26.1.0
 	@touch $@
 
-$(VENV)/.installed: pyproject.toml $(CONSTRAINTS) | $(BIN)/pip $(VENV)/last-release/.installed
+$(VENV)/.installed: pyproject.toml $(CONSTRAINTS) | $(BIN)/pip $(VENV)/older-packages/.installed
 	@echo "Installing the packages that the tests need."
 	$(INSTALL) '.[dev]'
 	@touch $@

@@ -22,27 +22,19 @@ pytestmark = pytest.mark.slow  # `make check` runs it
 
 ROOT = Path(__file__).resolve().parent.parent
 RELEASES = (
-    "c9d0afcd",
+    "cafcf959",
 )  # fmt: skip
 """The commit of the last release, which the tests of mixed clusters run too."""
 
-DELIBERATE = {
-    "c9d0afcd": {  # These only served programs and pickles of earlier releases.
-        f"- `{name}`: *Public object was removed*"
-        for name in ("ClusterClient.__getattr__", "ClusterClient.__setstate__", "Connection.__setstate__", "<module>")
-    }
-    # The executor must tell whether the user has chosen `translate_text`.
-    | {"- `ClusterExecutor.__init__(translate_text)`: *Parameter default was changed*: `False` -> `None`"}
-    # A stream with a key must choose `end_if_moved`.
-    | {"- `rpc(end_if_moved)`: *Parameter default was changed*: `False` -> `None`"}
-    # It still means 1, except for exclusive values.
-    | {"- `loaded(max_items)`: *Parameter default was changed*: `1` -> `None`"},
-}
+DELIBERATE: dict[str, set[str]] = {}
 """Accepted incompatible changes since a release, each with the reason."""
 LAST_RELEASE = [pytest.param(RELEASES[-1], marks=pytest.mark.slow)]
 """The parameters of a test that runs the last release."""
-OLDER_PACKAGES = ROOT / ".venv" / "last-release"
-"""Where the Makefile installs the packages that the last release needs in other versions than this checkout."""
+OLDER_PACKAGES = ROOT / ".venv" / "older-packages"
+"""Where the Makefile installs the packages that older releases need in other versions than this checkout.
+
+Those releases write the mirrored trees that ``tests/hosts/test_project_files.py`` opens.
+"""
 
 
 def unpack_release(release: str, folder: Path, *, will_run: bool = True) -> None:
@@ -98,8 +90,8 @@ def test_a_release_only_runs_within_the_bounds_of_its_dependencies(tmp_path, mon
         unpack_release(RELEASES[-1], tmp_path)
 
 
-def test_a_release_runs_with_an_aioquic_that_it_supports(tmp_path):
-    unpack_release(RELEASES[-1], tmp_path)
+def test_an_older_release_runs_with_an_aioquic_that_it_supports(tmp_path):
+    unpack_release("c9d0afcd", tmp_path)  # 0.12.0
     program = "import aioquic, rpcnet._net.quic.python_engine.engine; print(aioquic.__version__)"
     assert subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True) == "1.9.3\n"
 

@@ -12,7 +12,7 @@ import pytest
 from test_released_api import RELEASES, ROOT, unpack_release
 
 LISTING = """
-import click, typer, rpcnet
+import rpcnet
 from rpcnet.cli.app import app
 
 def show(path, command):
@@ -26,7 +26,7 @@ def show(path, command):
         show(f"{path} {name}", command.get_command(None, name))
 
 print(rpcnet.__file__)
-show("rpcnet", app if isinstance(app, click.Command) else typer.main.get_command(app))
+show("rpcnet", app)
 """
 
 

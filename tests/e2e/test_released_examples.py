@@ -21,24 +21,9 @@ OTHER_TESTS = {
 """The tests that compute the path of their example, so that a search for its name does not find them."""
 CACHE_SEARCH = "tests/examples/test_spawned_examples.py::test_the_search_passes_the_cache"
 """It takes minutes, and shares its file with the tests of other examples."""
-UPGRADE_STEPS = [
-    # A stream with a key says what happens when its key moves.
-    ("examples/chat_model/chat.py", ")\n    def reply(", ", end_if_moved=False)\n    def reply("),
-    ("tests/sim/_room_chat.py", ")\n    async def stay(", ", end_if_moved=False)\n    async def stay("),
-    # A broadcast to worker processes says how many of them it calls.
-    ("tests/e2e/test_chat_model.py", "call_all_workers(Chat.models)", 'call_all_workers(Chat.models, processes="one")'),
-]
+UPGRADE_STEPS: list[tuple[str, str, str]] = []
 """A file of the last release, a text in it, and the replacement that the changelog asks for."""
-REPAIRS = [
-    # On a busy machine, a node of either release says "starting" before it says "ready".
-    (
-        "tests/e2e/test_moving_rooms.py",
-        'assert json.loads(await anext(lines))["name"] == name',
-        'while json.loads(await anext(lines)).get("name") != name: pass',
-    ),
-    # PyJWT now warns of a key that is a plain string, and the tests turn warnings into errors.
-    ("tests/examples/test_shop.py", "+ seconds}, key)", '+ seconds}, jwt.Key.load(key, "HS256"))'),
-]
+REPAIRS: list[tuple[str, str, str]] = []
 """The same for faults in the tests of that release."""
 
 

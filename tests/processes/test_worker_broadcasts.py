@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 
 import pytest
 import trio
@@ -101,7 +100,6 @@ def test_an_invalid_choice_of_a_periodic_method_is_refused(options, message):
         rpcnet.periodic(every=1, **options)(lambda self: None)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, the last release does not report its processes")
 @pytest.mark.parametrize("release", LAST_RELEASE)
 async def test_a_released_node_with_several_processes_is_not_taken_for_one(release, signs, tmp_path):
     unpack_release(release, released := tmp_path / "released")
@@ -111,5 +109,5 @@ async def test_a_released_node_with_several_processes_is_not_taken_for_one(relea
             await node.stub(Work, wait_for_worker=60).who()
             with pytest.raises(rpcnet.ConfigError, match="pass processes='all'"):
                 await answer_of(node, Work.who)
-            assert "because it runs rpcnet 0.12.0" in str(await answer_of(node, Work.who, processes="all"))
+            assert len(set(await answer_of(node, Work.who, processes="all"))) == 2
             assert isinstance(await answer_of(node, Work.who, processes="one"), tuple)

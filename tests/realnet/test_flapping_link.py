@@ -24,7 +24,7 @@ name, address, ledger, *seeds = sys.argv[1:]
 class Billing:
     @rpcnet.periodic(every=1)
     async def work(self):
-        while True:
+        for _ in range(30):
             with open(ledger, "a") as file:
                 print(time.time(), name, file=file)
             await trio.sleep(0.1)
