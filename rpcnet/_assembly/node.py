@@ -77,7 +77,6 @@ from rpcnet._core.registry.snapshots import RegistrySnapshot
 from rpcnet._core.signals import Leave, UpdateRecord
 from rpcnet._middleware.middleware import Middleware, check_middleware
 from rpcnet._net.addresses import format_address, is_wildcard, parse_address
-from rpcnet._net.environment import current_environment
 from rpcnet._net.ports import Environment
 from rpcnet._net.security.identity import Security, default_name, export_security
 from rpcnet._net.seeds.seeds import SeedBook, SeedSource
@@ -394,12 +393,10 @@ class NodeAssembly(ServerAssembly):
         longest = with_periodic(self._with_exclusive(tags), methods, methods)  # Usually, the node lists fewer methods.
         check_metadata(name, longest, self.table.service_names, self.config.gossip.max_metadata_bytes)
 
-    def _single_periodic_methods(self) -> dict[str, float]:
-        """Return the interval of each periodic method that runs on only one node of the cluster, by its full name."""
-        schedules = {
-            handler.definition.full_name: handler.definition.schedule for handler in self.table.periodic.values()
-        }
-        return {name: schedule.every for name, schedule in schedules.items() if schedule and not schedule.on_each}
+    def _single_periodic_methods(self) -> frozenset[str]:
+        """Return the full names of the periodic methods that run on only one node of the cluster."""
+        methods = [handler.definition for handler in self.table.periodic.values()]
+        return frozenset(method.full_name for method in methods if method.schedule and not method.schedule.on_each)
 
     def _with_exclusive(self, tags: Mapping[str, str]) -> Mapping[str, str]:
         """Return tags plus an internal tag with the node's methods that have ``@loaded(exclusive=True)``."""
@@ -413,7 +410,7 @@ class NodeAssembly(ServerAssembly):
         not listed. The result also has the tag of exclusive methods.
         """
         tags = self._with_exclusive(tags)
-        names = set(self._single_periodic_methods())
+        names = self._single_periodic_methods()
         # `self._periodic` makes the periodic calls. It is None until the tasks start; the port may not be open then.
         if self._periodic is not None and self.endpoint.draining.is_set():
             # A draining node is no longer chosen. In another tag, it lists the methods that it is still running, so
@@ -425,14 +422,11 @@ class NodeAssembly(ServerAssembly):
 
     async def _rest_after_halts(self, rest: PeriodicRest) -> None:
         """Leave periodic methods to other nodes while this node's link flaps, until cancelled."""
-        wall_clock = current_environment().wall_clock
         with contextlib.suppress(trio.EndOfChannel):  # The node has been closed.
             while True:
                 announced = rest.withheld
                 writable = self.membership.writable
-                rest.update(
-                    trio.current_time(), wall_clock(), is_writable=writable, has_substitute=self._has_substitute
-                )
+                rest.update(trio.current_time(), is_writable=writable, has_substitute=self._has_substitute)
                 if rest.withheld != announced:
                     await self._announce()
                     continue

@@ -203,7 +203,9 @@ def _report_failure(error: BaseException, sock: ProcessSocket) -> None:
 
 def _agree_on_version(sock: ProcessSocket, settings: Mapping[str, Any]) -> bool:
     """Return whether this process understands its node's version of the protocol, and tell the node the outcome."""
-    if not OLDEST_NODE_VERSION <= settings.get("version", 0) <= SOCKET_VERSION:
+    # A node of 0.12.0 is too old, but has the same version as a node of 0.13.0. Only this setting tells them apart.
+    is_too_old = "stops_failed_start" not in settings
+    if is_too_old or not OLDEST_NODE_VERSION <= settings["version"] <= SOCKET_VERSION:
         sock.tell(Message.FAILED, (True, OTHER_VERSION))
         return False
     sock.tell(Message.VERSION, SOCKET_VERSION)

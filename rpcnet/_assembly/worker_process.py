@@ -67,7 +67,7 @@ from rpcnet._util.log_text import trace_id_of
 from rpcnet.call import CallHost, Peer, ServerCall
 from rpcnet.client import ClientHost, ClusterClient
 from rpcnet.config import HIGHEST_MESSAGE_BYTES, RpcConfig
-from rpcnet.errors import ConfigError, JoinError
+from rpcnet.errors import JoinError
 from rpcnet.service import definition_of
 
 from .client import ClientAssembly
@@ -211,8 +211,6 @@ class WorkerProcessAssembly:
         """Seconds that the service objects have for leaving, unless ``Message.STOP`` says otherwise."""
         self._reports_leaving = False
         """Whether the node wants to know when this process begins and ends to leave its services."""
-        self._node_stops_failed_start: bool = settings.get("stops_failed_start", False)
-        """Whether the node answers ``CANNOT_FOLLOW`` with ``Message.STOP``. A node of 0.12.0 does not."""
         config = RpcConfig(**settings["rpc"])
         self._config = config
         self._client_middleware = homes.in_main_thread(lambda: import_middleware(settings["client_middleware"]))
@@ -237,7 +235,7 @@ class WorkerProcessAssembly:
             services, config, host, middleware, is_complete=False, home_of=homes.home_of, validator_home=validator_home
         )
         self._health.know(self._table.service_names)
-        self._link_exclusive_values(settings)
+        self._link_exclusive_values()
 
         # After too many calls, or with too much memory, the process asks the node to replace it.
         wear = Wear(settings["max_calls"], settings["max_memory_bytes"], lambda *why: sock.tell(Message.WORN_OUT, why))
@@ -251,14 +249,12 @@ class WorkerProcessAssembly:
         self._crash: Exception | None = None
         """The error that a service has raised after its start. :meth:`run` raises it at the end."""
 
-    def _link_exclusive_values(self, settings: Mapping[str, Any]) -> None:
+    def _link_exclusive_values(self) -> None:
         """Let the methods with ``@loaded(exclusive=True)`` get their keys from the node."""
         self._link: NodeLink | None = None
         caches = self._table.loaded.exclusive
         if not caches:
             return
-        if not settings.get("hands_keys_over"):
-            raise ConfigError(f"{', '.join(caches)}: exclusive=True needs a node of this release; restart the node")
         from rpcnet._processes.keys.handover_link import NodeLink  # noqa: PLC0415 - most programs have no exclusive values
 
         self._link = NodeLink(self._socket, self._table.loaded)
@@ -417,8 +413,6 @@ class WorkerProcessAssembly:
             try:
                 await client.wait_following()
             except JoinError as error:
-                if not self._node_stops_failed_start:
-                    raise
                 # Only the node knows whether it has refused the connection because it drains. So report the error, and
                 # wait for `Message.STOP`. Raising would end the process with code 1, which means that work was lost.
                 self._socket.tell(Message.FAILED, (False, f"{CANNOT_FOLLOW}: {error}"))

@@ -24,7 +24,7 @@ import trio
 from rpcnet._builtin.admin_contract import Admin
 from rpcnet._handlers.call_listing import CallReport
 from rpcnet._net.environment import current_environment
-from rpcnet.errors import InvalidArgument, RpcNetError
+from rpcnet.errors import RpcNetError
 from rpcnet.events import NodeState
 
 from .board import Board
@@ -52,8 +52,6 @@ _AT_ONCE = 16
 """How many workers are asked concurrently."""
 _OLD = 1.0
 """Seconds after which a call is listed. A younger call would have ended before anyone has read its row."""
-_MOST_CALLS_OF_OLD_NODE = 100
-"""A node of 0.12.0 cannot choose the oldest calls of each method, so the dashboard chooses them from a longer list."""
 
 log = logging.getLogger("rpcnet.dashboard")
 
@@ -254,10 +252,7 @@ async def ask_workers(
 
 
 async def _oldest_calls(admin: Admin) -> list[CallReport]:
-    try:
-        listing = await admin.calls(_OLD, MOST_CALLS, each_method=True)
-    except InvalidArgument:
-        listing = await admin.calls(_OLD, _MOST_CALLS_OF_OLD_NODE)
+    listing = await admin.calls(_OLD, MOST_CALLS, each_method=True)
     return listing.calls
 
 

@@ -11,8 +11,7 @@ for an omitted argument, a string of JSON for the node to convert, or bytes with
 The body of a result is JSON text inside a CBOR tag, or plain data after the marker ``DATA``.
 
 ``rpcnet call`` wants ordinary results, but its arguments are *raw input* like those of a JSON call: the code of their
-classes has not run yet. It says so by writing the length of their list in eight bytes, which no other caller does. A
-node of 0.12.0 reads that list like any other.
+classes has not run yet. It says so by writing the length of their list in eight bytes, which no other caller does.
 
 The rules of this file:
 

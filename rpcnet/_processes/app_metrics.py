@@ -45,10 +45,7 @@ _CUMULATIVE = ("counter", "histogram", "summary")
 _OF_ONE_PROCESS = ("Counter", "Histogram", "Summary", "ProcessCollector", "GCCollector")
 """The collectors of ``prometheus_client`` whose counts are known to describe only their own process."""
 _NOT_SUMMED = "rpcnet_not_summed"
-"""The label with which a worker process marks the samples of a custom collector for its node.
-
-Its value is empty. A node of 0.12.0 passes the label on, and Prometheus ignores an empty label.
-"""
+"""The label with which a worker process marks the samples of a custom collector for its node. Its value is empty."""
 
 
 Part = tuple[Mapping[str, str] | None, Iterable[Family]]

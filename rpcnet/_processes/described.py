@@ -54,7 +54,7 @@ def describe(definition: ServiceDefinition) -> Described:
 def _fields(schedule: Schedule) -> tuple[object, ...]:
     """Return the fields of a schedule as a tuple, without the last fields if they are None.
 
-    A node of rpcnet 0.12.0 expects that form when it reloads its worker processes.
+    At a reload, a node of 0.13.0 compares this tuple with the tuple from its first worker process, which has that form.
     """
     fields = attrs.astuple(schedule)
     while fields[-1] is None:
@@ -77,11 +77,11 @@ def definition_from(described: Described) -> ServiceDefinition:
             method,
             parameters=parameters,
             allow=None if allow is None else Selector.parse(allow),
-            concurrency=described.get("concurrency", {}).get(name),
-            service_concurrency=described.get("service_concurrency"),
-            end_if_moved=name in described.get("end_if_moved", ()),
+            concurrency=described["concurrency"][name],
+            service_concurrency=described["service_concurrency"],
+            end_if_moved=name in described["end_if_moved"],
         )
-    schedules = described.get("periodic", {}).items()
+    schedules = described["periodic"].items()
     periodic = {name: periodic_definition(described["name"], name, Schedule(*fields)) for name, fields in schedules}
     contract = type(described["name"], (), {})  # an empty stand-in for the class of the service
     definition = ServiceDefinition(
@@ -99,7 +99,7 @@ def use_descriptions(definition: ServiceDefinition, described: Described) -> Non
     fetch = contract_of(definition).fetch_json_description  # `use_description` replaces the contract, so keep this
     use_description(definition, described["methods"])
     contract = contract_of(definition)
-    contract.json_descriptions = dict(described.get("json", {}))
+    contract.json_descriptions = dict(described["json"])
     contract.fetch_json_description = fetch
 
 
@@ -124,9 +124,9 @@ def _methods(services: Iterable[Described]) -> dict[str, object]:
             service["allow"].get(name),
             method["idempotent"],
             method.get("key"),
-            service.get("concurrency", {}).get(name),
-            service.get("service_concurrency"),
-            name in service.get("end_if_moved", ()),
+            service["concurrency"][name],
+            service["service_concurrency"],
+            name in service["end_if_moved"],
         )
         for position, service in enumerate(services)
         for name, method in service["methods"].items()
@@ -138,7 +138,7 @@ def _periodic(services: Iterable[Described]) -> dict[str, object]:
     return {
         f"{service['name']}.{name}": (position, *schedule)
         for position, service in enumerate(services)
-        for name, schedule in service.get("periodic", {}).items()
+        for name, schedule in service["periodic"].items()
     }
 
 

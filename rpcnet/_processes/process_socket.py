@@ -118,7 +118,7 @@ class Message(enum.IntEnum):
     VERSION = 21
     """To the node, before anything else: the ``SOCKET_VERSION`` of the worker process."""
     HANDOVER = 22
-    """In both directions, about exclusive values (``keys/handover_link.py``); only if ``START`` allows it."""
+    """In both directions, about exclusive values (``keys/handover_link.py``)."""
 
 
 class CallHeader(NamedTuple):
@@ -134,7 +134,7 @@ class CallHeader(NamedTuple):
     peer_tags: dict[str, str]
     peer_address: str
     unused: bool
-    """Keeps the positions of the later fields, which a node of 0.12.0 sends as a tuple."""
+    """Keeps the positions of the later fields, which a node of 0.13.0 sends as a tuple."""
     wants_tracebacks: bool
     note: tuple[int, bool]
     """The fields of the call's ``Note``."""

@@ -66,8 +66,6 @@ from .socket_reader import SocketReader
 from .wear import Wear
 
 _REPORT_INTERVAL = 0.25
-_SHARED_COUNTERS = 7
-"""How many fields of ``LoadedStatistics`` apply to values that are not exclusive. A node of 0.12.0 takes no more."""
 _CLIENT_INTERVAL = 2.0
 """Seconds between two checks of the client's counters without incoming calls; background tasks make calls too."""
 
@@ -323,7 +321,7 @@ class ProcessServer:
         waiting = self._table.waiting_calls(())  # without the queue, whose calls the node counts by their claims
         loaded = {name: attrs.astuple(cache.statistics()) for name, cache in self._table.loaded.exclusive.items()}
         for cache in self._table.loaded.caches:
-            loaded[cache.name] = attrs.astuple(cache.statistics())[:_SHARED_COUNTERS]
+            loaded[cache.name] = attrs.astuple(cache.statistics())
         # The node assumes that each call of a plain `def` handler has a thread or waits for one. Tell it how many do
         # not, for example because they are still in middleware.
         plain = [running for running in self._table.suspended if running.handler.definition.kind is Kind.THREAD]

@@ -363,7 +363,7 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
             return {name: _with_known_members(field) for name, field in fields.items()}
         fields = {name: _pydantic_field(described, field) for name, field in fields.items()}
         # A field that may hold other types than it declares is better left to pydantic. That is only done if the class
-        # has a delegated field anyway. In any other class, 0.12.0 does not delegate such a field.
+        # has a delegated field anyway. In any other class, it would change the contract that released nodes have.
         if any(field.delegate for field in fields.values()):
             doubtful = (field for field in fields.values() if _may_hold_other_types(described, field))
             fields |= {field.name: delegated(described.type, field) for field in doubtful}

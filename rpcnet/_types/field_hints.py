@@ -71,7 +71,7 @@ def _constraint_changes(hint: Any, where: str, default: Any) -> dict[str, Any]:
         # An alias that contains itself must not have constraints. This one has some in a union with `Any`, which
         # accepts every value anyway, so the second attempt leaves them out.
         #
-        # If a pydantic class contains such a class, 0.12.0 lets pydantic convert it. `is_partial`
+        # If a pydantic class contains such a class, 0.13.0 lets pydantic convert it. `is_partial`
         # makes this version do the same, so that their nodes can still call each other.
         changes = {"annotation": rewrite(), "is_partial": True}
     return {name: value for name, value in changes.items() if value}

@@ -113,7 +113,7 @@ def test_a_cancellation_counts_by_its_reason_even_if_it_arrives_before_the_deadl
 
 @pytest.mark.medium
 def test_a_timeout_counts_even_if_its_caller_gives_no_reason(monkeypatch):
-    monkeypatch.setattr(client_session, "is_at_deadline", lambda *_: False)  # as in 0.12.0
+    monkeypatch.setattr(client_session, "is_at_deadline", lambda *_: False)  # as when it closes its connection
     assert counted(with_cancel_scope, CALLS["small"], request_latency=0.002) == [{Status.DEADLINE_EXCEEDED: 1}]
 
 

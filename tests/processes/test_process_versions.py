@@ -7,13 +7,16 @@ import pickle
 import shutil
 import signal
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from _pools import command, connected, is_running, needs_workers, until
 
 import rpcnet
+from rpcnet._assembly.run_worker import _agree_on_version
 from rpcnet._handlers.processes.app_metrics import Family
 from rpcnet._processes.logs import pickled
+from rpcnet._processes.process_socket import OTHER_VERSION, Message
 from test_released_api import RELEASES, remove_release, unpack_release
 
 pytestmark = [needs_workers, pytest.mark.slow]
@@ -66,6 +69,13 @@ async def test_a_reload_into_another_version_works_or_asks_for_a_restart(node, p
         after, echoed = await connection.stub(Echo).echo(data)
         assert (echoed, after != before, "restart the node" in output()) == (data, works, not works)
         await until(lambda: f"KeyError: 'missing in {after}'" in output())
+
+
+def test_a_node_of_0_12_0_is_asked_for_a_restart_although_it_has_the_version_of_0_13_0():
+    messages = []
+    sock = SimpleNamespace(tell=lambda *message: messages.append(message))
+    assert not _agree_on_version(sock, {"version": 3})
+    assert messages == [(Message.FAILED, (True, OTHER_VERSION))]
 
 
 def test_the_pickles_of_a_child_name_only_modules_that_a_released_parent_has():

@@ -150,6 +150,6 @@ def test_leases_use_the_clock_that_goes_on_while_the_host_is_suspended(monkeypat
 
 
 def test_a_reload_cannot_add_or_remove_an_exclusive_method():
-    without = {"name": "Carts", "methods": {}}
+    without = {"name": "Carts", "methods": {}, "periodic": {}}
     exclusive = {**without, "exclusive": {"Carts.cart": True}}
     assert changes([without], [exclusive]) == changes([exclusive], [without]) == ["Carts.cart"]

@@ -329,12 +329,12 @@ class MethodEntry(msgspec.Struct, frozen=True):
     processes: int = 1
     """How many worker processes share the memory of the method's repeated arguments; see ``sharing.py``."""
     pool_size: int = 0
-    """How many worker processes a call can name with ``TO_PROCESS``; 0 without processes, and from rpcnet 0.12.0."""
+    """How many worker processes a call can name with ``TO_PROCESS``; 0 without worker processes."""
 
     @property
     def n_processes(self) -> int:
         """How many processes of the sender run the method."""
-        return self.pool_size or self.processes
+        return self.pool_size or 1
 
     @property
     def concurrency(self) -> bool:
@@ -410,10 +410,6 @@ def encode_hello(hello: Hello) -> bytes:
         "window": hello.stream_window_bytes,
         "tb": hello.tracebacks,
         "two_way": hello.two_way,
-        # A peer of 0.12.0 falls back on older behaviour without these three fields.
-        "holds": True,
-        "unset": True,
-        "slots": True,
         "notes": hello.knows_notes,
         "parts": hello.keeps_parts,
         "silence": 0 if hello.max_silence is None else timeout_to_wire(hello.max_silence),

@@ -63,7 +63,7 @@ MAX_EPOCH = 2**32 - 1
 """The largest epoch: 32 bits on the wire."""
 
 FIRST_EPOCH = 2**32 - 2**28
-"""The first epoch of a node. Do not lower it: a node of 0.12.0 takes lower epochs for releases with fewer features."""
+"""The first epoch of a node. Do not lower it: other nodes take a record with a lower epoch for one without vitals."""
 
 MAX_TEXT_BYTES = 255
 """Limit for a name or address in UTF-8: its length is sent in one byte."""

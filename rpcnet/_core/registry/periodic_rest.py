@@ -19,52 +19,40 @@ The rules of this file:
 * The node withholds its methods as soon as it is halted. Other nodes then never see it writable with these methods.
 * A resting node offers a method again as soon as no other node can run it, and keeps offering it until the next halt.
   If a switch flaps, all nodes rest, and they would otherwise keep passing the method to each other.
-* A node of 0.12.0 cancels its run when the method is taken back. So if a run has become due during the rest, the node
-  keeps withholding that method until shortly before its next run.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 REST_SECONDS = 30.0
-_HANDOVER_SECONDS = 5.0
-"""How long before its next run a method is offered again, so that the other node hears of that in time."""
 
 
 class PeriodicRest:
     """Follows the halts of one node.
 
     Args:
-        intervals: the seconds between two runs of each periodic method that runs on only one node, by its full name.
+        methods: the full names of the node's periodic methods that run on only one node.
     """
 
-    def __init__(self, intervals: Mapping[str, float]) -> None:
-        self._intervals = intervals
+    def __init__(self, methods: frozenset[str]) -> None:
+        self._methods = methods
         self._is_writable = False
         self._steady_at = -math.inf
         """When the node will have been writable for ``REST_SECONDS`` after its last halt; infinity during a halt."""
-        self._began_at = 0.0
-        """When the current rest began."""
-        self._offered_at: dict[str, float] = {}
-        """When each withheld method will be offered again; infinity during a halt."""
-
-    @property
-    def withheld(self) -> frozenset[str]:
+        self.withheld: frozenset[str] = frozenset()
         """The methods that the node does not offer."""
-        return frozenset(self._offered_at)
 
     def next_timer(self) -> float:
         """Return when :meth:`update` is due even if nothing changes; infinity unless the node rests."""
-        return min(self._offered_at.values(), default=math.inf)
+        return self._steady_at if self.withheld else math.inf
 
-    def update(self, now: float, unix_time: float, *, is_writable: bool, has_substitute: Callable[[str], bool]) -> None:
+    def update(self, now: float, *, is_writable: bool, has_substitute: Callable[[str], bool]) -> None:
         """Bring ``withheld`` up to date.
 
         Args:
             now: Trio time.
-            unix_time: the same moment in seconds since 1970, which determines when runs are due.
             is_writable: whether the node is writable now.
             has_substitute: returns whether another node can run a method.
         """
@@ -73,25 +61,15 @@ class PeriodicRest:
         self._is_writable = is_writable
         if not is_writable:
             return
-        if self._steady_at == math.inf:
-            self._end_halt(now, unix_time)
-        self._offered_at = {
-            method: time for method, time in self._offered_at.items() if now < time and has_substitute(method)
-        }
+        if self._steady_at == math.inf:  # The halt has just ended.
+            self._steady_at = now + REST_SECONDS
+        if now >= self._steady_at:
+            self.withheld = frozenset()
+        else:
+            self.withheld = frozenset(filter(has_substitute, self.withheld))
 
     def _begin_halt(self, now: float) -> None:
-        if not self._offered_at:
-            self._began_at = now
         is_flapping = now < self._steady_at
-        self._offered_at = dict.fromkeys(self._intervals if is_flapping else self._offered_at, math.inf)
+        if is_flapping:
+            self.withheld = self._methods
         self._steady_at = math.inf
-
-    def _end_halt(self, now: float, unix_time: float) -> None:
-        """Choose when each withheld method is offered again, unless the node is halted before that."""
-        self._steady_at = now + REST_SECONDS
-        for method in self._offered_at:
-            interval = self._intervals[method]
-            last_due_at = self._steady_at - (unix_time + REST_SECONDS) % interval
-            self._offered_at[method] = self._steady_at
-            if last_due_at >= self._began_at:
-                self._offered_at[method] = max(self._steady_at, last_due_at + interval - _HANDOVER_SECONDS)

@@ -33,7 +33,7 @@ class Scalar(msgspec.Struct, frozen=True, eq=False):
     cddl_rule: str = ""
     """The definition of the name ``cddl``; empty if CDDL predefines that name."""
     is_format: bool = False
-    """Whether a description has the type as ``str`` with a ``format``, as 0.12.0 expects."""
+    """Whether a description has the type as ``str`` with a ``format``, because peers reject unknown types."""
 
 
 def _text(description: str, example: str) -> dict[str, Any]:

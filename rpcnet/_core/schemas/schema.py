@@ -11,7 +11,7 @@ The rules of this file:
   two classes have the same name, the later one gets a number, consistently in all methods of a service.
 * The description of each method is self-contained, with its own definitions, even inside the description of a service.
 * Where an alias contains itself, the repetition is described as ``any``. The codec still checks its values.
-* A peer of 0.12.0 must be able to read a description, and it rejects unknown types but ignores unknown keys.
+* A peer of the last release must be able to read a description, and it rejects unknown types but ignores unknown keys.
   So a newer type is described as ``str`` with a ``format``, and a protobuf message as ``bytes`` with a ``message``.
 * The same classes are used to write and to read descriptions. A description may come from a peer, so an invalid one is
   rejected with the place of the error.
@@ -149,8 +149,6 @@ class FieldSchema:
     """The default value, as it would be sent; absent if JSON cannot express it."""
     may_be_absent: bool = False
     """Whether the sender may leave the field out. Other fields are always sent, even if they have defaults."""
-    full_type: TypeSchema | None = None
-    """Where a peer of 0.12.0 puts the real type of some fields. It is read, and never written."""
 
 
 @attrs.frozen
@@ -261,17 +259,8 @@ def read_description(description: Mapping[str, Any]) -> MethodSchema:
     except Mismatch as mismatch:
         place = mismatch.path[:_MAX_PLACE] or "it"
         raise ValueError(f"not the description of a method: {place}: {mismatch.problem[:_MAX_PLACE]}") from None
-    for name, named in method.definitions.items():
-        method.definitions[name] = attrs.evolve(named, fields=tuple(map(_with_full_type, named.fields)))
     _check_names(method)
     return method  # type: ignore[no-any-return]
-
-
-def _with_full_type(field: FieldSchema) -> FieldSchema:
-    """Return a field from plain data with its real type as ``type``."""
-    if field.full_type is None:
-        return field
-    return attrs.evolve(field, type=field.full_type, full_type=None)
 
 
 def _check_names(method: MethodSchema) -> None:

@@ -207,7 +207,7 @@ class IncomingCall:
 
     def cancel(self) -> None:
         """Cancel the handler, or prevent it from starting."""
-        # A caller of 0.12.0 does not say why it cancels, and neither does a caller that closes its connection.
+        # A caller that closes its connection does not say why it cancels.
         if self.deadline != math.inf and not self.is_cancelled and is_at_deadline(self.session.heard_at, self.deadline):
             self.has_timed_out = True
         self.is_cancelled = True

@@ -293,7 +293,7 @@ def test_an_error_says_whether_its_handler_passed_it_on(is_passed_on: bool) -> N
     assert decode_error(error.status, encode_error(error), never_ran=False).is_passed_on is is_passed_on
 
 
-@pytest.mark.parametrize(("options", "n_processes"), [({}, 1), ({"processes": 2}, 2), ({"pool_size": 3}, 3)])
+@pytest.mark.parametrize(("options", "n_processes"), [({}, 1), ({"pool_size": 3}, 3)])
 def test_a_hello_says_how_many_processes_run_a_method(options, n_processes) -> None:
     services = (ServiceEntry("S", 1, (MethodEntry("m", 0, False, **options),)),)
     limits = {"max_calls": 1, "max_message_bytes": 1}

@@ -6,21 +6,20 @@ import math
 
 from rpcnet._core.registry.periodic_rest import REST_SECONDS, PeriodicRest
 
-INTERVALS = {"Chat.tidy": 1, "Chat.back_up": 3600}
-METHODS = frozenset(INTERVALS)
+METHODS = frozenset({"Chat.tidy", "Chat.back_up"})
 
 
-def follow(*changes, rest=None, substituted=METHODS, unix_time_at_0=0):
+def follow(*changes, rest=None, substituted=METHODS):
     """Let a node become writable and halted in turns, at these times."""
-    rest = rest or PeriodicRest(INTERVALS)
+    rest = rest or PeriodicRest(METHODS)
     for position, now in enumerate(changes):
-        rest.update(now, unix_time_at_0 + now, is_writable=position % 2 == 0, has_substitute=substituted.__contains__)
+        rest.update(now, is_writable=position % 2 == 0, has_substitute=substituted.__contains__)
     return rest
 
 
 def test_a_single_halt_causes_no_rest_even_just_after_the_start():
-    rest = PeriodicRest(INTERVALS)
-    rest.update(0, 0, is_writable=False, has_substitute=METHODS.__contains__)
+    rest = PeriodicRest(METHODS)
+    rest.update(0, is_writable=False, has_substitute=METHODS.__contains__)
     assert not follow(1, 2, rest=rest).withheld
     assert not follow(3, rest=rest).withheld
     assert rest.next_timer() == math.inf
@@ -48,11 +47,3 @@ def test_a_method_without_a_substitute_is_offered_until_the_next_halt():
     assert rest.withheld == {"Chat.tidy"}
     assert follow(31, rest=rest).withheld == {"Chat.tidy"}
     assert follow(32, 33, 34, rest=rest).withheld == METHODS
-
-
-def test_a_method_whose_run_became_due_during_the_rest_returns_shortly_before_its_next_run():
-    rest = follow(0, 10, 15, 25, 30, 35, 40, unix_time_at_0=3600 - 27)
-    assert follow(70, rest=rest).withheld == {"Chat.back_up"}
-    assert rest.next_timer() == 27 + 3600 - 5
-    assert follow(100, 200, 205, rest=rest, unix_time_at_0=3600 - 27).withheld == {"Chat.back_up"}
-    assert not follow(27 + 3600 - 5, rest=rest).withheld

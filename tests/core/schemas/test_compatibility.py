@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -31,7 +30,7 @@ from hypothesis import strategies as st
 from rpcnet._core.codec.method_codec import compile_method
 from rpcnet._core.schemas.compatibility import MAX_PROBLEMS, changes, differences
 from rpcnet._core.schemas.contracts import schema_hash
-from rpcnet._core.schemas.schema import describe_method, read_description
+from rpcnet._core.schemas.schema import describe_method
 from rpcnet._types.annotations import check_annotation
 from rpcnet._types.levels import show
 from rpcnet.errors import ApplicationError, ConfigError, InvalidArgument
@@ -320,11 +319,3 @@ def test_a_class_with_extra_fields_keeps_a_field_that_it_does_not_know() -> None
     server = Version.of(pydantic.create_model("Book", title=str, __config__={"extra": "allow"}), [])
     warnings = changes(client.description, server.description).warnings
     assert "is not known to the server, which keeps it as an extra field" in "\n".join(warnings)
-
-
-def test_the_full_type_in_a_description_of_the_last_release_replaces_the_type() -> None:
-    description = Version.of(version("Book", title=int), []).description
-    released = copy.deepcopy(description)
-    [field] = released["definitions"]["Book"]["fields"]
-    field["full_type"], field["type"] = field["type"], {"type": "str"}
-    assert read_description(released) == read_description(description)
