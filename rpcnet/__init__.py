@@ -93,6 +93,7 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
     from ._services.batched import batched as batched
     from ._services.loaded import LoadedValue as LoadedValue, loaded as loaded
     from ._services.periodic import periodic as periodic
+    from ._services.stored import StoredValue as StoredValue, stored as stored, together as together
     from ._types.registration import register_type as register_type
     from ._util.context import detached as detached
     from ._util.logs import LogFields as LogFields
@@ -217,6 +218,7 @@ _HOMES: dict[str, tuple[str, ...]] = {
     "_services.batched": ("batched",),
     "_services.loaded": ("LoadedValue", "loaded"),
     "_services.periodic": ("periodic",),
+    "_services.stored": ("StoredValue", "stored", "together"),
     "_types.registration": ("register_type",),
     "_util.context": ("detached",),
     "_core.detector.accrual": ("PhiAccrualDetector",),

@@ -14,6 +14,7 @@ Below them, ``_net/pump.py`` reads and writes the UDP port.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
@@ -108,6 +109,8 @@ class Node(AsyncOnly):
         snapshot: the path of a small file that stores the known nodes and the boot id. With it, a restarted node finds
             its cluster without seeds, and is recognized as restarted even if the clock was set back. Requires ``name``.
             A missing or damaged file is logged and replaced. Another node's file is left unchanged.
+        store: where the values of methods with :func:`rpcnet.stored` are kept: the path of a SQLite file, or a URL such
+            as ``"postgresql://user@host/database"``, with the extra ``postgresql``. By default ``RPCNET_STORE``.
 
     Raises:
         ConfigError: an argument is wrong, or the port is taken; the message names it.
@@ -134,6 +137,7 @@ class Node(AsyncOnly):
         config: NodeConfig | None = None,
         dashboard: str | None = None,
         snapshot: str | None = None,
+        store: str | os.PathLike[str] | None = None,
     ) -> None:
         # Nearly all of rpcnet comes with this import, and a program that only names the class does not need it. It runs
         # here, and not in __aenter__, because a node that has opened its port must not block the event loop.
@@ -151,6 +155,7 @@ class Node(AsyncOnly):
             config=config,
             dashboard=dashboard,
             snapshot=snapshot,
+            store=store,
         )
 
     def __repr__(self) -> str:

@@ -7,6 +7,7 @@ call.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from ._net.security.identity import Security
     from ._net.security.sealing import SealingStatistics
     from ._services.loaded import LoadedStatistics
+    from ._store.statistics import StoreStatistics
     from .call import ServerCall
 
 __all__ = ["Server", "ServerStatistics"]
@@ -49,6 +51,7 @@ if not TYPE_CHECKING:
             "_net.security.identity.Security",
             "_net.security.sealing.SealingStatistics",
             "_services.loaded.LoadedStatistics",
+            "_store.statistics.StoreStatistics",
             "call.ServerCall",
         )
     )
@@ -90,7 +93,9 @@ class ServerStatistics:
     batches: Mapping[str, BatchStatistics] = attrs.field(factory=dict, hash=False)
     """The batches of the methods with ``@batched``, by method."""
     loaded: Mapping[str, LoadedStatistics] = attrs.field(factory=dict, hash=False)
-    """The values of the methods with ``@loaded``, by method."""
+    """The values of the methods with ``@loaded``, and the keys of the methods with ``@stored``, by method."""
+    store: StoreStatistics | None = None
+    """The commits and reads of the methods with ``@stored``; None without such methods."""
     processes: tuple[ProcessStatistics, ...] = ()
     """The worker processes of the server's pools."""
 
@@ -119,6 +124,8 @@ class Server(AsyncOnly):
         security: who may call; default :meth:`Security.default`. Gossip keys are not needed.
         config: limits of the RPC layer, the same as for clients and nodes.
         drain_timeout: seconds that running calls get to finish when the block ends, from 0 to 3600.
+        store: where the values of methods with :func:`rpcnet.stored` are kept: the path of a SQLite file, or a URL such
+            as ``"postgresql://user@host/database"``, with the extra ``postgresql``. By default ``RPCNET_STORE``.
 
     Raises:
         ConfigError: an argument is wrong, or the port is taken; the message names it.
@@ -139,6 +146,7 @@ class Server(AsyncOnly):
         security: Security | None = None,
         config: RpcConfig | None = None,
         drain_timeout: float = NodeConfig().drain_timeout,
+        store: str | os.PathLike[str] | None = None,
     ) -> None:
         # The assembly imports nearly all of rpcnet. It is only imported now, so that `import rpcnet` stays quick.
         self._assembly: ServerAssembly = import_late("_assembly.server.ServerAssembly")(
@@ -150,6 +158,7 @@ class Server(AsyncOnly):
             services=services,
             middleware=middleware,
             security=security,
+            store=store,
         )
 
     def __repr__(self) -> str:

@@ -7,6 +7,7 @@ A *slot* is room for one running call. For example, a method with ``concurrency=
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 import attrs
 
@@ -21,7 +22,13 @@ from ._net.pump import PumpStatistics
 from ._net.quic.endpoint import EndpointStatistics
 from ._net.security.sealing import SealingStatistics
 from ._services.loaded import LoadedStatistics
+from ._util.late_imports import late_types
 from .processes import ProcessStatistics
+
+if TYPE_CHECKING:
+    from ._store.statistics import StoreStatistics
+else:  # Most programs have no stored values.
+    globals().update(late_types("_store.statistics.StoreStatistics"))
 
 __all__ = ["ClientStatistics", "NodeCalls", "NodeStatistics"]
 
@@ -81,7 +88,9 @@ class NodeStatistics:
     batches: Mapping[str, BatchStatistics] = attrs.field(factory=dict, hash=False)
     """The batches of the methods with ``@batched``, by method."""
     loaded: Mapping[str, LoadedStatistics] = attrs.field(factory=dict, hash=False)
-    """The values of the methods with ``@loaded``, by method."""
+    """The values of the methods with ``@loaded``, and the keys of the methods with ``@stored``, by method."""
+    store: StoreStatistics | None = None
+    """The commits and reads of the methods with ``@stored``; None without such methods."""
     avoided: tuple[tuple[str, str], ...] = ()
     """``(method, reason)`` for each method for which callers have avoided this node in the last minute."""
     blocked_by: tuple[str, float] | None = None

@@ -46,6 +46,7 @@ LAYERS: tuple[tuple[str, ...], ...] = tuple(
         "_core",
         "_json",
         "_net",
+        "_store",
         "_asyncio",
         "_handlers _processes",
         "_tasks",

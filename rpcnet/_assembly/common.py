@@ -6,6 +6,7 @@ HELLO is the first message on every connection. It tells the peer the sender's i
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Iterable
 
 from rpcnet._core.calls.bodies import Hello, ServiceEntry
@@ -17,6 +18,7 @@ from rpcnet._net.rpc.session import PROTOCOL_MAX, PROTOCOL_MIN
 from rpcnet._net.security.identity import Security
 from rpcnet._net.seeds.seeds import Seed, SeedSource, check_seed
 from rpcnet._util.checks import checked
+from rpcnet._util.hidden import Hidden
 from rpcnet._version import __version__
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError
@@ -52,6 +54,15 @@ def check_seeds_or_relays(seeds: Iterable[str | SeedSource]) -> tuple[list[Seed]
     if len(relays) < len(items):
         raise ConfigError(f"seeds: {relays[0].text} is a relay, and other seeds are not; name only relays, or none")
     return [], relays
+
+
+def checked_store(store: object) -> Hidden[str] | None:
+    """Return the setting ``store`` as text that no repr shows, because a URL may have a password."""
+    if store is None:
+        return None
+    if not isinstance(store, (str, os.PathLike)):
+        raise ConfigError(f"store: must be a path or a URL, and is {type(store).__name__}")
+    return Hidden(os.fsdecode(store))
 
 
 def checked_security(security: Security | None) -> Security | None:

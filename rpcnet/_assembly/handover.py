@@ -1,19 +1,19 @@
-"""Runs the protocol of ``@loaded(exclusive=True)`` in a node or a server, with one ``HandoverMachine`` for each method.
+"""Runs the handover of keys in a node or a server, with one machine for each exclusive method and each stored name.
 
 This file is only imported if there is such a method. It connects each machine with three parties::
 
     membership --who the peers are-->  machine  <--messages-->  the service `Handover` of the peers
                                          ^ |
                       claims and releases | v orders
-                        the caches of this process, or of its worker processes
+                        the lines of this process, or of its worker processes
 
 A ``Server`` has no peers, so its machines only decide among its own processes.
 
 The rules of this file:
 
-* A node lists its exclusive methods in a tag. Unlike its services, the tag stays while the node drains.
-* A node that drains saves its values as soon as they are unused. It only leaves when all are saved or its time is up,
-  and no save begins after that, because the peers then open the keys.
+* A node lists these names in a tag. Unlike its services, the tag stays while the node drains.
+* A node only leaves when the saves and commits under way have ended, or its time is up. No save begins after its
+  farewell, because the peers then open the keys.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from __future__ import annotations
 import itertools
 import logging
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -30,26 +30,30 @@ import attrs
 import msgspec
 import trio
 
-from rpcnet._builtin.handover import Handover, Outboxes
+from rpcnet._builtin.handover import Handover, Outboxes, handover_names_of
 from rpcnet._core.balancing.resilience import RetryPolicy
-from rpcnet._core.handover import EXCLUSIVE_TAG
+from rpcnet._core.handover import EXCLUSIVE_TAG, STORED_PREFIX
+from rpcnet._core.handover.advisory import AdvisoryMachine
 from rpcnet._core.handover.machine import MAX_LISTED_KEYS, HandoverMachine, Phase, Roster
-from rpcnet._core.handover.messages import Drain, Holder, Key, Member, Message, Order, Send, Stop
+from rpcnet._core.handover.messages import Holder, Key, Member, Message, Order, Refuse, Send, Stop
 from rpcnet._handlers.abandoning import CLEANUP_TIMEOUT
 from rpcnet._net.environment import is_simulated
 from rpcnet._processes import process_socket
 from rpcnet._processes.keys.handover_link import lease_clock, write_order
-from rpcnet._services.loaded import LoadedStatistics
-from rpcnet._util.lost_work import note_lost_work
+from rpcnet._store.statistics import StoreStatistics
 from rpcnet.client import ClientOwner, ClusterClient
 from rpcnet.config import NodeConfig
+from rpcnet.errors import FailedPrecondition
 from rpcnet.events import NodeEvent, NodeState, WritableChanged
 
 if TYPE_CHECKING:
     from rpcnet._core.registry.snapshots import RegistrySnapshot
-    from rpcnet._handlers.loaded.exclusive_values import ExclusiveCache
+    from rpcnet._handlers.loaded.lines import KeyLines
+    from rpcnet._handlers.stored.tables import StoredValues
     from rpcnet._processes.process import WorkerProcess
     from rpcnet._tasks.channels.subscriptions import SubscriptionHub
+
+    from .store_check import StoreCheck
 
 log = logging.getLogger("rpcnet.node")
 _OWN_PROCESS: Holder = 0
@@ -70,22 +74,24 @@ class ClusterSide(msgspec.Struct, frozen=True):
     is_writable: Callable[[], bool]
     knows_its_peers: Callable[[], bool]
     """Returns whether the node's join has ended. It is not asked again once it has returned True."""
+    has_given_up_joining: Callable[[], bool]
+    """Returns whether the node has tried to join in the background for ``join_timeout``, without success."""
 
 
 class _Method:
-    """The machine of one exclusive method, and its holders. It is also the ``Keeper`` of a cache in this process."""
+    """The machine of one name, and its holders. It is also the ``Keeper`` of the lines in this process."""
 
     outboxes: Outboxes
 
-    def __init__(self, name: str, machine: HandoverMachine, now: Callable[[], float], *, saves: bool) -> None:
+    def __init__(self, name: str, machine: HandoverMachine, now: Callable[[], float]) -> None:
         self.name = name
         self.machine = machine
-        self.saves = saves
         self.holders: dict[Holder, Callable[[Order], None]] = {}
         """What gives an order to each holder."""
         self.changed = trio.lowlevel.ParkingLot()
         """Where tasks wait until the machine has had an input."""
-        self.n_lost_in_processes = 0
+        self.refusal = Refuse("")
+        """The latest order about peers with another store, which new holders get too."""
         self._now = now
         self._roster = Roster()
         self._snapshot: RegistrySnapshot | None = None
@@ -99,7 +105,7 @@ class _Method:
         self.changed.unpark_all()
 
     async def keep_performing(self) -> None:
-        """Do what the machine asks for. This has a task of its own, so that no order interrupts a step of a cache."""
+        """Do what the machine asks for. This has a task of its own, so that no order interrupts a step of a line."""
         while True:
             while actions := self.machine.take_actions():
                 for action in actions:
@@ -115,13 +121,16 @@ class _Method:
         for tell in self.holders.values():
             tell(order)
 
-    def tick(self, cluster: ClusterSide | None, *, is_writable: bool) -> None:
+    def tick(self, cluster: ClusterSide | None, *, has_joined: bool, is_writable: bool) -> None:
         """Tell the machine the time, and the state of membership if that has changed."""
         roster = self._roster
         if cluster is not None and cluster.snapshot() is not self._snapshot:
             self._snapshot = cluster.snapshot()
             roster = self._roster_of(self._snapshot, cluster.id)
-        roster = Roster(roster.live, roster.suspected, roster.ended, is_writable)
+        roster = msgspec.structs.replace(roster, has_joined=has_joined, is_writable=is_writable)
+        if cluster is not None and isinstance(self.machine, AdvisoryMachine):
+            self.outboxes.retry_unreachable(roster.live)
+            roster = msgspec.structs.replace(roster, unreachable=self.outboxes.unreachable)
         if roster == self._roster:
             self.machine.tick(self._now())
         else:
@@ -130,12 +139,13 @@ class _Method:
         self.changed.unpark_all()
 
     def _roster_of(self, snapshot: RegistrySnapshot, own_id: str) -> Roster:
-        others = [node for node in snapshot.nodes if node.is_usable and node.id != own_id]
-        peers = [node for node in others if self.name in node.tags.get(EXCLUSIVE_TAG, "").split(",")]
+        others = [node for node in snapshot.nodes if node.id != own_id and self.name in handover_names_of(node)]
+        peers = [node for node in others if node.is_usable]
         live = [Member(node.id, node.boot_id) for node in peers]
         suspected = [Member(node.id, node.boot_id) for node in peers if node.state is NodeState.SUSPECT]
         ended = [member for member in self.machine.peers if _has_ended(member, snapshot)]
-        return Roster(tuple(live), frozenset(suspected), frozenset(ended))
+        is_complete = all(node.is_usable or node.state is NodeState.LEFT for node in others)
+        return Roster(tuple(live), frozenset(suspected), frozenset(ended), is_complete=is_complete)
 
     async def wait_until(self, condition: Callable[[HandoverMachine], bool]) -> None:
         while not condition(self.machine):
@@ -151,25 +161,30 @@ def _has_ended(member: Member, snapshot: RegistrySnapshot) -> bool:
 
 
 class Handovers:
-    """The exclusive methods of a node or a server.
+    """The exclusive methods and the stored names of a node or a server.
 
     Args:
-        methods: whether each method saves its values, by name.
-        caches: the caches of those methods that run in this process, by name.
+        names: the names under which their keys are handed over.
+        lines: the lines of those that are served in this process, by name.
         config: the settings of the node.
         read_clock: returns the node's Trio time, in any thread.
         cluster: None for a server.
     """
 
+    store_check: StoreCheck | None = None
+    """Compares the node's store with the stores of its peers; None without stored values, and in a server."""
+
     def __init__(
         self,
-        methods: Mapping[str, bool],
-        caches: Mapping[str, ExclusiveCache],
+        names: Iterable[str],
+        lines: Mapping[str, KeyLines],
         config: NodeConfig,
         read_clock: Callable[[], float],
         cluster: ClusterSide | None,
     ) -> None:
-        self.tags = {EXCLUSIVE_TAG: ",".join(sorted(methods))}
+        names = sorted(names)
+        self.tags = {EXCLUSIVE_TAG: ",".join(names)}
+        self.stored_names = [name for name in names if name.startswith(STORED_PREFIX)]
         self._config = config
         self._cluster = cluster
         self._now = read_clock if is_simulated() else lease_clock
@@ -177,36 +192,47 @@ class Handovers:
         self._processes: dict[WorkerProcess, Holder] = {}
         self._holder_numbers = itertools.count(_OWN_PROCESS + 1)
         self._has_joined = False
-        self._is_draining = False
+        self._ended_store_counts: Sequence[float] = ()
+        """The sum of the counters of the store in the worker processes that have ended."""
         self._wait = trio.CancelScope()
         """Surrounds the wait for the next tick."""
         self._methods: dict[str, _Method] = {}
         tolerance = math.inf if cluster is None else config.detector.pause_tolerance
         max_keys = min(MAX_LISTED_KEYS, config.rpc.max_message_bytes // _BYTES_PER_KEY)
-        for name, saves in methods.items():
-            machine = HandoverMachine(self._me, self._now(), tolerance, max_keys)
-            self._methods[name] = _Method(name, machine, self._now, saves=saves)
-        for name, cache in caches.items():
-            cache.keeper = self._methods[name]
-            cache.lease_clock = self._now
-            self._methods[name].holders[_OWN_PROCESS] = cache.take
+        for name in names:
+            if name in self.stored_names:
+                machine: HandoverMachine = AdvisoryMachine(self._me, self._now(), tolerance)
+            else:
+                machine = HandoverMachine(self._me, self._now(), tolerance, max_keys)
+            self._methods[name] = _Method(name, machine, self._now)
+        for name, own_lines in lines.items():
+            own_lines.keeper = self._methods[name]
+            own_lines.lease_clock = self._now
+            self._methods[name].holders[_OWN_PROCESS] = own_lines.take
 
     def service(self) -> Handover:
         """Return the built-in service that receives the messages of peers."""
-        return Handover(lambda: self._me.boot_id, self._receive)
+        return Handover(lambda: self._me.boot_id, self._receive, self._has_token)
+
+    async def _has_token(self, token: int) -> bool:
+        if self.store_check is None:
+            raise FailedPrecondition("this node has no stored values")
+        return await self.store_check.has_token(token)
+
+    def refuse(self, name: str, reason: str) -> None:
+        """Let all holders refuse the blocks of a name, or accept them again if the reason is empty."""
+        method = self._methods[name]
+        if reason != method.refusal.reason:
+            method.refusal = Refuse(reason)
+            method.tell_all(method.refusal)
+            if reason:
+                log.error("every block of the stored name %r %s", name.removeprefix(STORED_PREFIX), reason)
 
     def _receive(self, name: str, sender: Member, messages: list[Message]) -> None:
         if (method := self._methods.get(name)) is not None:
             for message in messages:
                 method.machine.receive(sender, message, self._now())
             method.changed.unpark_all()
-
-    def add_counters(self, counters: dict[str, Any]) -> None:
-        """Add the values that worker processes have died with to the counters of their node, in place."""
-        loaded = counters["loaded"]
-        for name, method in self._methods.items():
-            counted = loaded.get(name, LoadedStatistics())
-            loaded[name] = attrs.evolve(counted, lost=counted.lost + method.n_lost_in_processes)
 
     # --- running
 
@@ -218,6 +244,8 @@ class Handovers:
                 if self._cluster is not None:
                     self._open_outboxes(nursery, self._cluster)
                     nursery.start_soon(self._follow_membership, self._cluster)
+                if self.store_check is not None:
+                    nursery.start_soon(self.store_check.run, name="rpcnet store check")
                 for method in self._methods.values():
                     nursery.start_soon(method.keep_performing)
                 interval = min(method.machine.tick_interval for method in self._methods.values())
@@ -230,15 +258,14 @@ class Handovers:
                 method.tell_all(Stop())
 
     def _open_outboxes(self, nursery: trio.Nursery, cluster: ClusterSide) -> None:
-        client = ClusterClient(cluster.node, retry=RetryPolicy(max_attempts=1))  # It has no middleware.
-        timeout = self._config.detector.pause_tolerance
+        self._client = ClusterClient(cluster.node, retry=RetryPolicy(max_attempts=1))  # It has no middleware.
         batch_size = min(_MAX_BATCH, self._config.rpc.max_message_bytes // _BYTES_PER_MESSAGE)
-
-        def stub(node_id: str) -> Handover:
-            return client.stub(Handover, node=node_id, timeout=timeout)
-
         for name, method in self._methods.items():
-            method.outboxes = Outboxes(nursery, name, self._me, stub, batch_size)
+            method.outboxes = Outboxes(nursery, name, self._me, self.stub, batch_size)
+
+    def stub(self, node_id: str) -> Handover:
+        """Return a stub for the service of a peer, once the protocol runs."""
+        return self._client.stub(Handover, node=node_id, timeout=self._config.detector.pause_tolerance)
 
     async def _follow_membership(self, cluster: ClusterSide) -> None:
         news = cluster.hub.subscribe((NodeEvent, WritableChanged), ())
@@ -253,13 +280,14 @@ class Handovers:
 
     def _tick(self) -> None:
         cluster = self._cluster
-        is_writable = True
+        has_joined = is_writable = True
         if cluster is not None:
             self._follow_boot_id(cluster)
             self._has_joined = self._has_joined or cluster.knows_its_peers()
             is_writable = self._has_joined and cluster.is_writable()
+            has_joined = self._has_joined or cluster.has_given_up_joining()
         for method in self._methods.values():
-            method.tick(cluster, is_writable=is_writable)
+            method.tick(cluster, has_joined=has_joined, is_writable=is_writable)
 
     def _follow_boot_id(self, cluster: ClusterSide) -> None:
         """Take the node's new boot id, after a conflict of names or a restart with a clock that was set back."""
@@ -281,6 +309,8 @@ class Handovers:
             method.holders[holder] = partial(_tell_process, process, name)
             if method.machine.phase is Phase.LEAVING:
                 method.holders[holder](Stop())
+            elif method.refusal.reason:
+                method.holders[holder](method.refusal)
         self.tick_soon()  # The process needs a lease.
 
     def take_message(self, process: WorkerProcess, argument: Any) -> None:
@@ -296,48 +326,43 @@ class Handovers:
     def remove_process(self, process: WorkerProcess) -> None:
         """Release the keys of a worker process that has ended."""
         holder = self._processes.pop(process, None)
-        for name, method in self._methods.items():
-            if holder is None or method.holders.pop(holder, None) is None:
-                continue
-            n_keys = method.machine.remove_holder(holder, self._now())
-            method.changed.unpark_all()
-            if n_keys and method.saves:
-                method.n_lost_in_processes += n_keys
-                if self._is_draining:
-                    note_lost_work()
-                log.error("%s loses the unsaved changes of %d values: %s has ended", name, n_keys, process)
+        self._ended_store_counts = _sum_of([self._ended_store_counts, process.store_counts])
+        for method in self._methods.values():
+            if holder is not None and method.holders.pop(holder, None) is not None:
+                method.machine.remove_holder(holder, self._now())
+                method.changed.unpark_all()
+
+    def store_statistics(self, own: StoredValues | None) -> StoreStatistics | None:
+        """Return the counters of the store in this process and all worker processes; None without stored values."""
+        if not self.stored_names:
+            return None
+        parts = [self._ended_store_counts, *(process.store_counts for process in self._processes)]
+        if own is not None:
+            parts.append(attrs.astuple(own.statistics()))
+        return StoreStatistics(*_sum_of(parts))
 
     # --- leaving
 
-    def drain(self) -> None:
-        """Have each value saved as soon as no block waits for it."""
-        self._is_draining = True
-        for method in self._methods.values():
-            method.tell_all(Drain(is_final=False))
-
     async def leave(self, deadline: float) -> None:
-        """Save the remaining values after the calls have ended or timed out, and say farewell to the peers.
+        """Release all keys after the calls have ended or timed out, and say farewell to the peers.
 
         Args:
-            deadline: the end of ``drain_timeout``. If the calls have used it up, the saves still get some seconds.
+            deadline: the end of ``drain_timeout``. If the calls have used it up, this still gets some seconds.
         """
-        methods = [method for method in self._methods.values() if method.machine.phase is not Phase.LEAVING]
-        for method in methods:
-            method.tell_all(Drain(is_final=True))
-        least_seconds = min(self._config.drain_timeout, CLEANUP_TIMEOUT)
+        for method in self._methods.values():
+            if method.machine.phase is not Phase.LEAVING:
+                method.machine.leave(self._now())
+                method.changed.unpark_all()
+        least_seconds = min(self._config.drain_timeout, CLEANUP_TIMEOUT, self._config.leave_timeout)
         with trio.move_on_at(max(deadline, trio.current_time() + least_seconds)):
-            for method in methods:
-                await method.wait_until(lambda machine: machine.n_held == 0)
-        for method in methods:
-            if method.saves and method.machine.n_held:
-                note_lost_work()  # The holders log the loss.
-            method.machine.leave(self._now())
-            method.changed.unpark_all()
-        with trio.move_on_at(max(deadline, trio.current_time() + min(least_seconds, self._config.leave_timeout))):
             await trio.lowlevel.checkpoint()  # The holders get `Stop` before the node goes on to leave.
             for method in self._methods.values():
-                # A holder keeps a key until it has read `Stop`, and until a save that is under way has ended.
+                # A holder keeps a key until it has read `Stop`, and until its running block and its writes have ended.
                 await method.wait_until(lambda machine: machine.may_exit and machine.n_held == 0)
+
+
+def _sum_of(parts: Iterable[Sequence[float]]) -> list[Any]:
+    return [sum(counts) for counts in itertools.zip_longest(*parts, fillvalue=0)]
 
 
 def _tell_process(process: WorkerProcess, name: str, order: Order) -> None:

@@ -113,6 +113,7 @@ if TYPE_CHECKING:
     from rpcnet._dashboard import ClusterSource
 
     from .handover import ClusterSide
+    from .store_check import StoreCheck
 
 log = logging.getLogger("rpcnet.node")
 _LONE_PROBES = 2
@@ -292,14 +293,35 @@ class NodeAssembly(ServerAssembly):
         return bool(self._book) and self.config.join == "required"
 
     def _on_table_complete(self) -> None:
-        """Add the services of the process pools to the node's first record, now that the table of handlers has them."""
+        """Check that the services of the process pools fit into the node's record, now that the table has them."""
         super()._on_table_complete()
         self._check_metadata(self.name, self.tags)
-        self.local = attrs.evolve(self.local, tags=self._with_periodic(self.tags), services=self.table.service_names)
 
     def _prepare_handovers(self) -> None:
+        """Also prepare the comparison of stores, and complete the node's first record."""
         super()._prepare_handovers()
-        self.local = attrs.evolve(self.local, tags=self._with_periodic(self.tags))
+        handovers = self._handovers
+        if handovers is not None and handovers.stored_names:
+            from rpcnet._store.connections import Store  # noqa: PLC0415 - most programs have no stored values
+
+            from .store_check import StoreCheck  # noqa: PLC0415 - as above
+
+            handovers.store_check = StoreCheck(
+                Store(self._store_setting, self._directory, "@rpcnet.stored"),
+                handovers.stored_names,
+                own_id=self.local.id,
+                snapshot=self.registry.snapshot,
+                hub=self.hub,
+                stub=handovers.stub,
+                refuse=handovers.refuse,
+            )
+        # No call may be routed to a node that has yet to find out whether it has the store of its cluster.
+        services = () if self._store_check is not None and self._must_join else self.table.service_names
+        self.local = attrs.evolve(self.local, tags=self._with_periodic(self.tags), services=services)
+
+    @property
+    def _store_check(self) -> StoreCheck | None:
+        return None if self._handovers is None else self._handovers.store_check
 
     def _cluster_side(self) -> ClusterSide:
         from .handover import ClusterSide  # noqa: PLC0415 - already imported by `_prepare_handovers`
@@ -312,14 +334,15 @@ class NodeAssembly(ServerAssembly):
             snapshot=self.registry.snapshot,
             is_writable=lambda: self.membership.writable,
             knows_its_peers=self._knows_its_peers,
+            has_given_up_joining=self._has_given_up_joining,
         )
 
     def _knows_its_peers(self) -> bool:
-        """Return whether the node knows the other members well enough to open its first exclusive value."""
+        """Return whether the node knows the other members well enough to open its first key."""
         now = trio.current_time()
         others = [node for node in self.registry.nodes() if node.is_usable and node.id != self.local.id]
         if others:
-            # Large tags arrive after the join, and say whether a member has exclusive values.
+            # Large tags arrive after the join, and say whether a member has exclusive or stored values.
             has_joined = now >= self._joined_at or not self._must_join
             return has_joined and all(node.meta_version > 0 for node in others)
         if not self._book:
@@ -328,6 +351,10 @@ class NodeAssembly(ServerAssembly):
         has_listened = now >= self._joined_at + _LONE_PROBES * self.config.detector.probe_interval
         is_probed = self.endpoint.membership.count_pings() > 0
         return has_listened and (not is_probed or now >= self._expects_peers_until)
+
+    def _has_given_up_joining(self) -> bool:
+        is_in_background = self._has_started and bool(self._book) and not self._must_join
+        return is_in_background and trio.current_time() >= self._expects_peers_until
 
     def _note_joined(self) -> None:
         self._joined_at = trio.current_time()
@@ -399,7 +426,7 @@ class NodeAssembly(ServerAssembly):
         return frozenset(method.full_name for method in methods if method.schedule and not method.schedule.on_each)
 
     def _with_exclusive(self, tags: Mapping[str, str]) -> Mapping[str, str]:
-        """Return tags plus an internal tag with the node's methods that have ``@loaded(exclusive=True)``."""
+        """Return tags plus an internal tag with the names under which the node hands keys over."""
         application_tags = {name: value for name, value in tags.items() if name != EXCLUSIVE_TAG}
         return application_tags if self._handovers is None else application_tags | self._handovers.tags
 
@@ -633,6 +660,8 @@ class NodeAssembly(ServerAssembly):
         if not self._must_join:
             if not self._seeds:  # The nodes in a snapshot file may all have been stopped.
                 self._note_joined()
+            if self._store_check is not None:
+                self._store_check.follow()
             await trio.lowlevel.checkpoint()
             return
         try:
@@ -646,6 +675,11 @@ class NodeAssembly(ServerAssembly):
             log.warning("%s found none of the nodes it knew and starts alone: %s", self.name, error)
         # When the user's block begins, `membership.writable` should be based on real answers of the quorum.
         await await_first_proof(self.bus)
+        if self._store_check is not None:
+            await self._store_check.check_at_join()
+            self._store_check.follow()
+            if not self.endpoint.draining.is_set():
+                await self.bus.changes.request(UpdateRecord(services=self.table.service_names, at=trio.current_time()))
         self._note_joined()
         if is_joining(self.bus):  # With LeaseQuorum, the node has counted as not writable until now.
             self.bus.post(RequiredJoin(is_pending=False))

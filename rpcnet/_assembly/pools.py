@@ -74,8 +74,8 @@ class ProcessPools:
         self._on_complete = on_complete
         self._is_ready_elsewhere = is_ready_elsewhere
         self._supervisors: list[PoolSupervisor] = []
-        self.exclusive_methods: dict[str, bool] = {}
-        """The methods with ``@loaded(exclusive=True)`` in the worker processes, and whether each saves its values."""
+        self.handover_names: set[str] = set()
+        """The names under which the worker processes hand the keys of exclusive and stored values over."""
 
     async def load_here(self) -> list[object]:
         """Load the applications into this process, for a simulation, and return their service objects."""
@@ -147,7 +147,7 @@ class ProcessPools:
         number = 0
         for described in services:
             definition = definition_from(described)
-            self.exclusive_methods.update(described.get("exclusive", {}))
+            self.handover_names.update(described["exclusive"])
             forwarders = {}
             supervisor.definitions.append(definition)
             for name, method in {**definition.methods, **definition.periodic}.items():
@@ -162,7 +162,7 @@ class ProcessPools:
     async def begin(self, node: Mapping[str, object], keeper: KeeperOfProcesses | None) -> None:
         """Tell the worker processes that the node runs, and wait until each pool takes calls.
 
-        ``keeper`` decides which process has the key of an exclusive value; None if there are no such values.
+        ``keeper`` decides which process has the key of an exclusive or stored value; None if there are no such values.
         """
         for supervisor in self._supervisors:
             supervisor.keeper = keeper

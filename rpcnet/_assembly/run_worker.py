@@ -294,6 +294,8 @@ def _receive_settings(sock: ProcessSocket) -> Mapping[str, Any] | None:
             settings["arguments"] = Hidden(settings["arguments"])
             settings["inheritance"] = Inheritance.from_data(settings["inheritance"])
             settings["node"]["security"] = Hidden(settings["node"].get("security"))
+            if settings["node"].get("store") is not None:
+                settings["node"]["store"] = Hidden(settings["node"]["store"])
             return settings
     return None
 

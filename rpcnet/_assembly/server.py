@@ -46,9 +46,11 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
+from pathlib import Path
 from random import Random
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypedDict, Unpack
@@ -70,6 +72,7 @@ from rpcnet._net.endpoint import Endpoint, Role
 from rpcnet._net.environment import current_environment, is_simulated
 from rpcnet._net.ports import Environment
 from rpcnet._net.security.identity import Security, default_name, has_expired
+from rpcnet._net.variables import read_variable
 from rpcnet._services.code import Code, code_of
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.channels.snapshots import nodes_of
@@ -88,7 +91,7 @@ from rpcnet.events import NodeInfo
 from rpcnet.processes import ProcessPool
 from rpcnet.service import MethodDefinition
 
-from .common import advertised, checked_config, checked_security, hello_of
+from .common import advertised, checked_config, checked_security, checked_store, hello_of
 from .lifetime import serving
 
 if TYPE_CHECKING:
@@ -133,6 +136,7 @@ class ServerSettings(TypedDict):
     services: Iterable[object]
     middleware: Iterable[Middleware[ServerCall]]
     security: Security | None
+    store: str | os.PathLike[str] | None
 
 
 def server_config(config: RpcConfig | None, drain_timeout: float) -> NodeConfig:
@@ -177,7 +181,10 @@ class ServerAssembly:
     lifetimes: ServiceLifetimes | None = None
     """Enters and leaves the service objects; None until :meth:`run` has prepared them."""
     _handovers: Handovers | None = None
-    """Decides which process has the key of an exclusive value; None without ``@loaded(exclusive=True)``."""
+    """Decides which process has the key of an exclusive or stored value; None without such values."""
+    _cached_hello: Hello | None = None
+    _directory = ""
+    """What a relative path of the store is relative to, in worker processes too."""
     waits_for_services = False
     """Whether the service objects may take any time to exit, because whoever stops the process can kill it."""
 
@@ -203,6 +210,7 @@ class ServerAssembly:
         if self._advertise is not None:
             check_setting("advertise", self._advertise, is_dialled=True)
         self._security = checked_security(settings["security"])
+        self._store_setting = checked_store(settings["store"])
         entries = list(checked("services", settings["services"], Iterable))
         self.pools = tuple(entry for entry in entries if isinstance(entry, ProcessPool))
         self._services = [entry for entry in entries if not isinstance(entry, ProcessPool)]
@@ -223,7 +231,6 @@ class ServerAssembly:
         self.on_reload: Callable[[], None] = self._reload_pools
         """Begins a reload that ``rpcnet reload`` has asked for. ``rpcnet run`` sets one that rereads its settings."""
 
-        self._cached_hello: Hello | None = None
         self.bus = Bus(config.supervision.inbox_size) if bus is None else bus
         self.supervisor = Supervisor(config.supervision, self.bus)
 
@@ -307,6 +314,7 @@ class ServerAssembly:
         trio_time = trio.lowlevel.current_clock().current_time
         self.read_clock = getattr(environment, "simulated_time", trio_time)
 
+        self._find_store()
         await self._assemble(environment, security)
         self._has_bound_port = True
         if not self.pools:
@@ -327,6 +335,15 @@ class ServerAssembly:
             raise
         finally:
             app_context.reset(token)
+
+    def _find_store(self) -> None:
+        """Complete the setting of the store from the process, and give it to the stored values of this process."""
+        if not is_simulated():  # A simulation has stores of its own.
+            self._store_setting = self._store_setting or checked_store(read_variable("RPCNET_STORE") or None)
+            if self._store_setting is not None:
+                self._directory = str(Path.cwd())
+        if self.table.loaded.stored is not None:
+            self.table.loaded.stored.use_store(self._store_setting, self._directory)
 
     async def exit(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -428,6 +445,7 @@ class ServerAssembly:
             return ServiceLifetimes(self._services, self.table)
         if is_simulated():  # A simulation cannot start processes, so the services of the pools run in the node.
             pool_services = await self._processes.load_here()
+            self._find_store()
             return ServiceLifetimes([*pool_services, *self._services], self.table)
         self.endpoint.reserve_connections(_CONNECTIONS_PER_PROCESS * self._processes.n_processes)
         # This context manager keeps the worker processes running. It is entered before the service objects.
@@ -479,22 +497,20 @@ class ServerAssembly:
         self._prepare_handovers()
 
     def _prepare_handovers(self) -> None:
-        """Prepare the protocol of exclusive values if any service has them, now that all services are known."""
-        caches = self.table.loaded.exclusive
-        methods = {name: cache.saves for name, cache in caches.items()}
-        if self._processes is not None:
-            methods |= self._processes.exclusive_methods
-        if not methods:
+        """Prepare the handover of keys if any service has exclusive or stored values, now that all are known."""
+        lines = self.table.loaded.lines
+        names = {*lines, *(() if self._processes is None else self._processes.handover_names)}
+        if not names:
             return
-        from .handover import Handovers  # noqa: PLC0415 - most programs have no exclusive values
+        from .handover import Handovers  # noqa: PLC0415 - most programs have no such values
 
         cluster = self._cluster_side()
-        self._handovers = Handovers(methods, caches, self.config, self.read_clock, cluster)
+        self._handovers = Handovers(names, lines, self.config, self.read_clock, cluster)
         if cluster is not None:
             self.table.add(self._handovers.service())
 
     def _cluster_side(self) -> ClusterSide | None:
-        """Return what the protocol of exclusive values needs from a cluster. A standalone server has none."""
+        """Return what the handover of keys needs from a cluster. A standalone server has none."""
         return None
 
     def _is_ready_elsewhere(self, service: str) -> bool:
@@ -503,7 +519,7 @@ class ServerAssembly:
 
     def _for_processes(self) -> dict[str, object]:
         """Return what worker processes learn about this server."""
-        return {"address": self.address}
+        return {"address": self.address, "store": self._store_setting, "directory": self._directory}
 
     async def _answer_while_starting(self) -> None:
         """Answer health checks, and nothing else, while the service objects are being entered."""
@@ -655,8 +671,6 @@ class ServerAssembly:
     async def _begin_draining(self) -> None:
         """Reject new calls, and notify the callers. A checkpoint."""
         self.endpoint.drain()
-        if self._handovers is not None:
-            self._handovers.drain()
         await trio.lowlevel.checkpoint()
 
     def begin_stop(self) -> float:
@@ -744,5 +758,5 @@ class ServerAssembly:
         if self._processes is not None:
             self._processes.add_counters(counters)
         if self._handovers is not None:
-            self._handovers.add_counters(counters)
+            counters["store"] = self._handovers.store_statistics(self.table.loaded.stored)
         return counters

@@ -34,6 +34,7 @@ import trio
 
 from rpcnet._builtin.cluster import Cluster
 from rpcnet._builtin.health import HealthState
+from rpcnet._core.handover import STORED_PREFIX
 from rpcnet._core.registry.readiness import ALL_SERVICES
 from rpcnet._core.schemas.contracts import contract_of
 from rpcnet._handlers.arguments import home_of_validators
@@ -67,7 +68,7 @@ from rpcnet._util.log_text import trace_id_of
 from rpcnet.call import CallHost, Peer, ServerCall
 from rpcnet.client import ClientHost, ClusterClient
 from rpcnet.config import HIGHEST_MESSAGE_BYTES, RpcConfig
-from rpcnet.errors import JoinError
+from rpcnet.errors import ConfigError, JoinError
 from rpcnet.service import definition_of
 
 from .client import ClientAssembly
@@ -235,7 +236,7 @@ class WorkerProcessAssembly:
             services, config, host, middleware, is_complete=False, home_of=homes.home_of, validator_home=validator_home
         )
         self._health.know(self._table.service_names)
-        self._link_exclusive_values()
+        self._link_keys()
 
         # After too many calls, or with too much memory, the process asks the node to replace it.
         wear = Wear(settings["max_calls"], settings["max_memory_bytes"], lambda *why: sock.tell(Message.WORN_OUT, why))
@@ -249,15 +250,19 @@ class WorkerProcessAssembly:
         self._crash: Exception | None = None
         """The error that a service has raised after its start. :meth:`run` raises it at the end."""
 
-    def _link_exclusive_values(self) -> None:
-        """Let the methods with ``@loaded(exclusive=True)`` get their keys from the node."""
+    def _link_keys(self) -> None:
+        """Let exclusive and stored values get their keys from the node, and give stored values the node's store."""
         self._link: NodeLink | None = None
-        caches = self._table.loaded.exclusive
-        if not caches:
+        loaded = self._table.loaded
+        if not loaded.lines:
             return
+        if loaded.stored is not None:
+            if "directory" not in self._about_node:  # Only a node of 0.13.0 lacks this. Delete it after 0.14.0.
+                raise ConfigError("@rpcnet.stored needs a node of this release; restart the node")
+            loaded.stored.use_store(self._about_node["store"], self._about_node["directory"])
         from rpcnet._processes.keys.handover_link import NodeLink  # noqa: PLC0415 - most programs have no exclusive values
 
-        self._link = NodeLink(self._socket, self._table.loaded)
+        self._link = NodeLink(self._socket, loaded)
 
     async def run(self, inspection: int, parts: int) -> None:
         """Enter the services, serve until the node says stop or is gone, and leave the services.
@@ -312,6 +317,8 @@ class WorkerProcessAssembly:
         places = {name: place_of(service, method) for name, method in definition.methods.items()}
         methods = exclusive_methods_of(type(service), definition.name)
         exclusive = {name: loader.save is not None for loader, name in methods.items()}
+        if (stored := self._table.loaded.stored) is not None:
+            exclusive |= {STORED_PREFIX + name: True for name in stored.names_of(service)}
         return {**describe(definition), "places": places, "exclusive": exclusive}
 
     def _count_client(self) -> dict[str, Any]:
@@ -343,8 +350,8 @@ class WorkerProcessAssembly:
                 self._reports_leaving = True
             if self._link is None:
                 self._serving.cancel()
-            else:  # The saves need the node's leases, so the socket must still be read.
-                self._link.save_all(then=self._serving.cancel)
+            else:  # The keys must not pass to another process before their saves and commits have ended.
+                self._link.stop(then=self._serving.cancel)
 
     def _drain(self, argument: Any) -> None:
         """Begin to drain, which means to finish the running calls before this process ends.
@@ -356,8 +363,6 @@ class WorkerProcessAssembly:
             [elsewhere, seconds]    the node drains: the services that other nodes have, and the time until the end
         """
         self._draining.set()
-        if self._link is not None:
-            self._link.drain()
         if not argument:
             return  # This process is only being replaced, so it finishes all of its calls.
         # `hand_back` refuses the waiting calls of the services in `elsewhere`, so that their callers try other nodes.

@@ -132,11 +132,13 @@ class ServiceLifetimes:
             for service in services
             if (lifetime := _lifetime(service, table)) is not None
         ]
-        if table.loaded:  # The services have `@loaded` methods, whose values are cached.
+        if table.loaded:  # The services have `@loaded` or `@stored` methods.
             loaded = table.loaded
+            store = [] if loaded.stored is None else [Manager(loaded.stored.running())]
             managers = [
                 # This keeps the values, so that services can use them while they are entered and left.
                 Manager(loaded.running(), _LOADED_VALUES),
+                *store,
                 Manager(self._reporting()),
                 *managers,
                 # This is left before the services, and closes the values that are not in use.

@@ -30,7 +30,7 @@ ALIASES: Mapping[str, str] = {"RPCNET_SEED": "RPCNET_SEEDS", "RPCNET_TAG": "RPCN
 """Names that are accepted too, because the options are called ``--seed`` and ``--tag``."""
 
 OF_EVERY_PROCESS = (
-    *(SECRET_VARIABLE, "RPCNET_CLUSTER", "RPCNET_ENGINE", "RPCNET_WORKER_INDEX"),
+    *(SECRET_VARIABLE, "RPCNET_CLUSTER", "RPCNET_ENGINE", "RPCNET_WORKER_INDEX", "RPCNET_STORE"),
     *("RPCNET_CHECK_DETERMINISM", "RPCNET_TRACE_DIR", "RPCNET_BUILD_ENGINE"),
 )
 """The variables that belong to no particular command."""

@@ -143,5 +143,5 @@ def _periodic(services: Iterable[Described]) -> dict[str, object]:
 
 
 def _exclusive(services: Iterable[Described]) -> dict[str, object]:
-    """Return, by full method name, whether each method with ``@loaded(exclusive=True)`` saves its values."""
-    return {name: saves for service in services for name, saves in service.get("exclusive", {}).items()}
+    """Return, by full method name, whether each exclusive method saves its values. Stored names are included."""
+    return {name: saves for service in services for name, saves in service["exclusive"].items()}

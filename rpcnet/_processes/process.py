@@ -184,10 +184,10 @@ class StopLimits(NamedTuple):
 
 
 class KeeperOfProcesses(Protocol):
-    """Decides which worker process has the key of an exclusive value; see ``_assembly/handover.py``."""
+    """Decides which worker process has the key of an exclusive or stored value; see ``_assembly/handover.py``."""
 
     def add_process(self, process: WorkerProcess, names: Iterable[str]) -> None:
-        """Give orders to a process from now on, about the ``@loaded`` methods with these names."""
+        """Give orders to a process from now on, about the keys that are handed over under these names."""
 
     def take_message(self, process: WorkerProcess, argument: Any) -> None:
         """Handle a ``Message.HANDOVER``."""
@@ -336,6 +336,8 @@ class WorkerProcess:
         self.batches: Batches = {}
         self.client: ClientCounts = {}
         self.loaded: Loaded = {}
+        self.store_counts: Sequence[float] = ()
+        """The fields of ``StoreStatistics``; empty without stored values."""
         self.metrics: Sequence[Family] = ()
         """The application's own metrics."""
         self._metrics_arrived: trio.Event | None = None
@@ -490,7 +492,7 @@ class WorkerProcess:
             try:
                 if self.failure:  # it was killed while it was spawned
                     return
-                abilities = {"version": SOCKET_VERSION, "hands_keys_over": True, "stops_failed_start": True}
+                abilities = {"version": SOCKET_VERSION, "stops_failed_start": True}
                 self.tell(Message.START, {**settings, **abilities})
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._socket.keep_sending)
@@ -868,8 +870,10 @@ class WorkerProcess:
         client: ClientCounts,
         without_thread: int,
         lendable: int,
+        store: Sequence[float] = (),
     ) -> None:
         """Take the argument of ``Message.COUNTERS``."""
+        self.store_counts = store
         self.client = client
         self._without_thread = without_thread
         self._lendable = lendable

@@ -319,9 +319,7 @@ class ProcessServer:
         # The calls that lead a batch. Even if such a call is cancelled, it cannot end before its batch does.
         owners = [call.call_id for batcher in batchers.values() for call in batcher.owners]
         waiting = self._table.waiting_calls(())  # without the queue, whose calls the node counts by their claims
-        loaded = {name: attrs.astuple(cache.statistics()) for name, cache in self._table.loaded.exclusive.items()}
-        for cache in self._table.loaded.caches:
-            loaded[cache.name] = attrs.astuple(cache.statistics())
+        loaded = {name: attrs.astuple(statistics) for name, statistics in self._table.loaded.statistics().items()}
         # The node assumes that each call of a plain `def` handler has a thread or waits for one. Tell it how many do
         # not, for example because they are still in middleware.
         plain = [running for running in self._table.suspended if running.handler.definition.kind is Kind.THREAD]
@@ -332,6 +330,8 @@ class ProcessServer:
         lendable = self._table.threads.lendable
         # The order is that of the parameters of `_take_counters` in `process.py`.
         counters: list[object] = [waiting, batches, owners, loaded, self._count_client(), without_thread, lendable]
+        if (stored := self._table.loaded.stored) is not None:
+            counters.append(attrs.astuple(stored.statistics()))
         # While a batch runs or calls are queued, the node needs a sign of life, even if nothing has changed.
         if counters != self._counters or owners or self._queue.waiting:
             self._socket.tell(Message.COUNTERS, counters)

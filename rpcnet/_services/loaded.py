@@ -36,6 +36,7 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
     nullcontext,
+    suppress,
 )
 from numbers import Number
 from typing import Any, Concatenate, Protocol, overload
@@ -54,6 +55,8 @@ log = logging.getLogger("rpcnet.rpc")
 
 LOADER = "__rpcnet_loaded__"
 """The attribute of a decorated method that holds its :class:`Loader`."""
+HAS_STORED = "__rpcnet_stored__"
+"""The attribute of a class that has a method with ``@stored``, whose keys have the same lines as exclusive values."""
 _RPC_MARK = "__rpcnet_rpc__"
 """The attribute that ``@rpc`` sets on a method."""
 _EXCLUSIVE_ITEMS = 10_000
@@ -62,7 +65,7 @@ _EXCLUSIVE_ITEMS = 10_000
 
 @attrs.frozen(eq=False, repr=False)
 class LoadedStatistics(ByFields):
-    """Counters of a method with ``@loaded``."""
+    """Counters of a method with ``@loaded``. A method with ``@stored`` has those that concern its keys."""
 
     hits: int = 0
     """Uses that found their value open."""
@@ -83,9 +86,7 @@ class LoadedStatistics(ByFields):
     waits: int = 0
     """Uses of exclusive values that could not begin immediately."""
     failed_saves: int = 0
-    """Saves of exclusive values that raised an error."""
-    lost: int = 0
-    """Exclusive values that were given up without their save."""
+    """Blocks of exclusive values whose save has failed."""
 
 
 class Loader(msgspec.Struct, frozen=True, eq=False):
@@ -211,16 +212,16 @@ class LoadedValue[T]:
 
     * The method has one parameter, and returns its value. The argument is a key as for a call, so ``7`` and ``"7"`` are
       the same key. An open value needs no thread and no task.
-    * ``save`` is async if the loaded method is async, and a subclass may override it. At most 1,000 async or 64 plain
-      saves of a method run concurrently.
-    * A block inside a block of the same key raises ``RuntimeError``.
-    * A block raises ``ResourceExhausted`` if 500 blocks of its key already wait, or after it has waited for
-      ``queue_timeout``, by default 30 s. The node does not adapt the concurrency of the service's methods to their
-      speed, because that would refuse other keys too.
+    * ``save`` is async if the loaded method is async, and a subclass may override it. With ``save``, each block loads
+      the value, and saves it at its end, also after an exception. A block that is cancelled saves nothing. The block
+      raises the error of the save, or ``Unavailable`` if its node may no longer save the key.
+    * A block inside a block of the same key raises ``RuntimeError``. So does a block with ``save`` inside another such
+      block, or inside the block of a stored value.
+    * A block raises ``ResourceExhausted`` if it would miss its deadline, if 500 blocks of its key already wait, or
+      after it has waited for ``queue_timeout``, by default 30 s. The node does not adapt the concurrency of the
+      service's methods to their speed, because that would refuse other keys too.
     * ``__enter__`` and ``__exit__`` cannot use the values, because the node is then no member of its cluster.
-    * A call that still holds a block at the end of ``drain_timeout`` is cancelled, and the saves get up to 5 s more.
     * A reload cannot add, rename or remove an exclusive method. That needs a restart of the node.
-    * A block whose value is discarded meanwhile raises ``Unavailable`` at its end.
     """
 
     def __init__(self, loader: Loader, service: object, key: tuple[Hashable, ...], start: Callable[[], Any]) -> None:
@@ -259,7 +260,7 @@ class LoadedValue[T]:
         """End the use of the value. An error of the block is not passed to the decorated method."""
         block = self._block
         self._block = ()
-        block.__exit__(None, None, None)
+        block.__exit__(*self._passed_on(error))
 
     async def __aenter__(self) -> T:
         """Wait for the value, in Trio or asyncio. A checkpoint only if it waits."""
@@ -272,15 +273,22 @@ class LoadedValue[T]:
         """End the use of the value. An error of the block is not passed to the decorated method."""
         block = self._block
         self._block = ()
-        await block.__aexit__(None, None, None)
+        await block.__aexit__(*self._passed_on(error))
+
+    def _passed_on(self, error: tuple[object, ...]) -> tuple[object, ...]:
+        """Return what the block learns about the end of its body. Only a save depends on that."""
+        return (None, None, None) if self._loader.save is None else error
 
     @asynccontextmanager
     async def _uncached(self) -> AsyncIterator[Any]:
         """Open a value for this block alone."""
         if self._loader.is_async:
+            save = self._loader.saver_of(self._service)
             async with self._loader.manager(self._start) as value:
-                yield self._checked(value)
-            if (save := self._loader.saver_of(self._service)) is not None:
+                self._check(value)
+                with suppress(Exception):  # `__aexit__` still lets the error of the body through.
+                    yield value
+            if save is not None:
                 await save(self._key[0], value)
         else:
             with self._uncached_in_thread() as value:
@@ -290,14 +298,15 @@ class LoadedValue[T]:
     def _uncached_in_thread(self) -> Iterator[Any]:
         """Open the value of a plain method for this block alone."""
         with self._loader.manager(self._start) as value:
-            yield self._checked(value)
+            self._check(value)
+            with suppress(Exception):  # `__exit__` still lets the error of the body through.
+                yield value
         if (save := self._loader.saver_of(self._service)) is not None:
             save(self._key[0], value)
 
-    def _checked(self, value: object) -> object:
+    def _check(self, value: object) -> None:
         if (error := self._loader.error_of_value(value)) is not None:
             raise error
-        return value
 
 
 class _Decorator(Protocol):
@@ -339,8 +348,8 @@ def loaded(
             the block.
         exclusive: whether the value of a key is open in only one process of the cluster, and used by one block at a
             time. The method must then have one parameter, the key, and return its value.
-        save: a method that takes the key and the value, and stores an exclusive value. It runs when the value is
-            closed, and before any other process loads the key. If it raises, it is called again.
+        save: a method that takes the key and the value, and stores an exclusive value. It runs at the end of each
+            block, which raises its error.
 
     Raises:
         ConfigError: a setting is invalid, or the decorated object is not a method; the message names it.

@@ -29,7 +29,6 @@ class Doubt:
 
     round: int = 0
     """The number of the inquiries of the current round."""
-    round_began_at: float = 0.0
     confirmed: set[Member] = attrs.field(factory=set)
     """The peers that have answered in this round."""
 
@@ -40,10 +39,9 @@ class Doubt:
     _gone: dict[Member, bool] = attrs.field(factory=dict)
     """The peers that have failed, left or restarted meanwhile, and whether each has told everything before."""
 
-    def begin_round(self, number: int, now: float) -> None:
+    def begin_round(self, number: int) -> None:
         """Ask all peers again, because their earlier answers are too old."""
         self.round = number
-        self.round_began_at = now
         self.confirmed.clear()
 
     def note_openers(self, members: Iterable[Member]) -> None:
@@ -54,7 +52,7 @@ class Doubt:
         """Record a peer that can no longer be asked."""
         self._gone[member] = has_said_farewell or member in self.confirmed
 
-    def has_silent_peers(self, live: Collection[Member]) -> bool:
+    def _has_silent_peers(self, live: Collection[Member]) -> bool:
         """Return whether a peer has gone without telling which keys it has opened."""
         return not all(has_told or member in live for member, has_told in self._gone.items())
 
@@ -62,4 +60,4 @@ class Doubt:
         """Return whether a member that cannot be asked may have opened keys."""
         if not all(member in live or self._gone.get(member) for member in self._openers):
             return True
-        return self.may_have_failed and self.has_silent_peers(live) and not self.has_witness
+        return self.may_have_failed and self._has_silent_peers(live) and not self.has_witness

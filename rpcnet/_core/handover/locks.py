@@ -7,7 +7,7 @@ node, the key then belongs to one *holder*, which is a process. For example, a c
     holder of B         B                  A                  holder of A
     claim        -->    ASKING             HELD
                         Request     -->    RECALLED   -->     Recall
-                                                              saves the value
+                                                              ends its blocks
                                     <--    Grant      <--     release
     Admit        <--    HELD               (no lock)
     loads the value
@@ -132,14 +132,10 @@ class KeyLocks:
         if lock.claims:
             self._create(key, lock.claims)
 
-    def remove_holder(self, holder: Holder) -> int:
-        """Release all keys of a process that has ended, and return how many of them it had obtained."""
-        n_held = 0
+    def remove_holder(self, holder: Holder) -> None:
+        """Release all keys of a process that has ended."""
         for lock in [lock for lock in self._locks.values() if lock.holder == holder or holder in lock.claims]:
-            if lock.holder == holder and lock.state is not LockState.ASKING:
-                n_held += 1
             self.release(holder, lock.key)
-        return n_held
 
     def discard(self, keys: Iterable[Key]) -> None:
         """Tell the holders to drop those of these keys that they have, with one order for each holder."""
@@ -186,13 +182,13 @@ class KeyLocks:
         return [peer for peer in unanswered if peer in lock.above or not peer.is_clear]
 
     def _ask(self, lock: _Lock) -> None:
-        """Send the requests that have not been granted, or admit the holder if there are none."""
+        """Send the requests that have not been granted, and admit the holder if none of them is waited for."""
         if self._is_suspended:
             return
         missing = self._missing(lock)
         request = Request(lock.key, lock.stamp, self.view)
         self._actions += [Send(peer.member, request) for peer in missing if peer.state is PeerState.AGREED]
-        if not missing:
+        if all(peer.is_passed_over for peer in missing):
             self._admit(lock)
 
     def _admit(self, lock: _Lock) -> None:
@@ -211,7 +207,7 @@ class KeyLocks:
         lock.granted += (peer,)
         if grant.clear_at is not None:
             peer.clear_at = max(grant.clear_at, peer.clear_at or 0)
-        if not self._missing(lock):
+        if all(missing.is_passed_over for missing in self._missing(lock)):
             self._admit(lock)
 
     def ask_again(self) -> None:

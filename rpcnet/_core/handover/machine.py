@@ -1,14 +1,15 @@
 """Keeps the value of a key open in one process of the cluster, for one method with ``@loaded(exclusive=True)``.
 
-A process that keeps state in memory must save it before another process loads it. So a process *claims* a key from the
-machine of its node, which asks its *peers*: the other live nodes with the same method. Routing plays no part, and only
-makes such requests rare.
+A process must end its blocks of a key, with their saves, before another process loads the key. So a process *claims*
+a key from the machine of its node, which asks its *peers*: the other live nodes with the same method. Routing plays no
+part, and only makes such requests rare.
 
 =============== =======================================================================================
 ``messages.py`` the messages between nodes, and the orders to a node's processes, which are *holders*
 ``locks.py``    who gets a key while the nodes agree on their peers
 ``peers.py``    the states of a peer, and the record of the keys that were opened without it
 ``doubt.py``    which keys a node has lost after it may have been declared failed
+``advisory.py`` a variant of this machine for stored values
 this file       changes of the peers, and the phases of the node
 =============== =======================================================================================
 
@@ -29,7 +30,7 @@ The rules of this file:
 * When a peer fails, all permissions are void. So every peer learns who goes on without the failed peer.
 * Holders only begin blocks and saves during a *lease*, which the node renews while it is sure. They read the clock
   themselves, so it does not matter which task or process runs first after a stall.
-* A node that is halted by a partition recalls all keys. The rest of the lease is its last chance to save them.
+* A node that is halted by a partition recalls all keys. Running blocks can save for the rest of the lease.
 """
 
 from __future__ import annotations
@@ -92,6 +93,13 @@ class Roster(msgspec.Struct, frozen=True):
     """The peers that have left or restarted. Any other peer that is not live has failed, and may come back."""
     is_writable: bool = False
     """Whether the node has joined its cluster, and is on the side of a partition that may go on."""
+    # The remaining fields are only for stored values.
+    has_joined: bool = False
+    """Whether the node knows its peers, or has given up waiting for them."""
+    unreachable: frozenset[Member] = frozenset()
+    """The peers to which the latest messages could not be delivered."""
+    is_complete: bool = False
+    """Whether no process can use the store unless it is among the live peers, as a failed peer can."""
 
 
 class HandoverMachine:
@@ -158,10 +166,10 @@ class HandoverMachine:
         self._check_for_stall(now)
         self._locks.release(holder, key)
 
-    def remove_holder(self, holder: Holder, now: float) -> int:
-        """Release all keys of a process that has ended, and return how many of them it had obtained."""
+    def remove_holder(self, holder: Holder, now: float) -> None:
+        """Release all keys of a process that has ended."""
         self._check_for_stall(now)
-        return self._locks.remove_holder(holder)
+        self._locks.remove_holder(holder)
 
     # --- time
 
@@ -169,12 +177,15 @@ class HandoverMachine:
         """Renew the lease, and repeat the messages that have not been answered."""
         self._check_for_stall(now)
         self._awake_at = now
-        if self.phase is Phase.SURE:
-            self._actions.append(Tell(None, Lease(now + self._lease_seconds)))
-        self._end_round_if_complete(now)
+        self._renew_lease(now)
         for peer in self._live_peers():
             self._remind(peer)
         self._locks.ask_again()
+
+    def _renew_lease(self, now: float) -> None:
+        if self.phase is Phase.SURE:
+            self._actions.append(Tell(None, Lease(now + self._lease_seconds)))
+        self._end_round_if_complete()
 
     def _remind(self, peer: Peer) -> None:
         """Send what a live peer has yet to answer, apart from requests."""
@@ -191,11 +202,11 @@ class HandoverMachine:
         if silence > self._lease_seconds:
             self._awake_at = now
             stall = silence - self.tick_interval
-            self._begin_doubt(now, may_have_failed=stall > self._pause_tolerance)
+            self._begin_doubt(may_have_failed=stall > self._pause_tolerance)
 
     # --- doubt
 
-    def _begin_doubt(self, now: float, *, may_have_failed: bool) -> None:
+    def _begin_doubt(self, *, may_have_failed: bool) -> None:
         """Stop opening keys, and begin a round of inquiries. A current doubt keeps what it has found out."""
         if self.phase is Phase.SURE:
             self.phase = Phase.IN_DOUBT
@@ -204,30 +215,23 @@ class HandoverMachine:
         if may_have_failed:
             self._doubt.may_have_failed = True
             self._doubt.has_witness = False
-        self._doubt.begin_round(self._locks.next_stamp(), now)
+        self._doubt.begin_round(self._locks.next_stamp())
 
     def _is_inquiring(self) -> bool:
-        """Return whether the node waits for confirmations. A halted node only needs them to save its values."""
-        return self.phase is Phase.IN_DOUBT and (self._roster.is_writable or self.n_held > 0)
+        """Return whether the node waits for confirmations."""
+        return self.phase is Phase.IN_DOUBT and self._roster.is_writable
 
-    def _end_round_if_complete(self, now: float) -> None:
+    def _end_round_if_complete(self) -> None:
         """If all live peers have confirmed, discard the keys that are lost, and give the holders a lease."""
         doubt = self._doubt
         live = self._roster.live
         if not (self._is_inquiring() and doubt.confirmed.issuperset(live)):
             return
-        if not self._roster.is_writable and doubt.has_silent_peers(live):
-            return  # These peers may be on the other side of a partition, where they keep opening keys.
         self._locks.discard(self._locks.held() if doubt.may_have_lost_all(live) else doubt.lost)
         doubt.lost.clear()
-        if self._roster.is_writable:
-            self.phase = Phase.SURE
-            self._actions.append(Tell(None, Lease(self._awake_at + self._lease_seconds)))
-            self._locks.resume()
-        else:
-            # The node only lacks its quorum, for example because the others have left. It may save, round by round.
-            self._actions.append(Tell(None, Lease(doubt.round_began_at + self._lease_seconds)))
-            doubt.begin_round(self._locks.next_stamp(), now)
+        self.phase = Phase.SURE
+        self._actions.append(Tell(None, Lease(self._awake_at + self._lease_seconds)))
+        self._locks.resume()
 
     def _note_opened(self, keys: tuple[Key, ...] | None) -> None:
         """Record keys that another node has opened without this node; None stands for all keys."""
@@ -242,7 +246,7 @@ class HandoverMachine:
         before = self._roster
         self._roster = roster
         if roster.is_writable != before.is_writable:
-            self._begin_doubt(now, may_have_failed=not roster.is_writable)
+            self._begin_doubt(may_have_failed=not roster.is_writable)
             if not roster.is_writable:
                 self._actions.append(Tell(None, RecallAll()))
         self._locks.view = _view_of(self._me, roster.live)
@@ -269,7 +273,7 @@ class HandoverMachine:
         """
         self._me = self._locks.me = Member(self._me.id, boot_id)
         self._locks.view = _view_of(self._me, self._roster.live)
-        self._begin_doubt(now, may_have_failed=True)
+        self._begin_doubt(may_have_failed=True)
         self._note_opened(None)
         # What the former member was about to say must not be sent in the name of the new one.
         self._actions[:] = [action for action in self._actions if isinstance(action, Tell)]
@@ -334,7 +338,7 @@ class HandoverMachine:
         elif isinstance(message, Inquiry):
             self._on_inquiry(peer, message)
         elif isinstance(message, Confirmation):
-            self._on_confirmation(peer, message, now)
+            self._on_confirmation(peer, message)
         else:
             self._on_farewell(peer, message)
 
@@ -369,7 +373,7 @@ class HandoverMachine:
             # Even a node that has not stalled can be declared failed, so its lease may still be valid.
             self._actions.append(Tell(None, Lease(-math.inf)))
             if self.phase is Phase.SURE:
-                self._begin_doubt(now, may_have_failed=True)
+                self._begin_doubt(may_have_failed=True)
             self._note_opened(absence.opened)
             self._doubt.note_openers([member for member in absence.openers if member != self._me])
         self._doubt.has_witness = True
@@ -390,7 +394,7 @@ class HandoverMachine:
         may_have_missed_news = self.phase is Phase.IN_DOUBT and self._doubt.may_have_failed
         self._send(peer, Confirmation(inquiry.number, opened, is_witness=not may_have_missed_news))
 
-    def _on_confirmation(self, peer: Peer, confirmation: Confirmation, now: float) -> None:
+    def _on_confirmation(self, peer: Peer, confirmation: Confirmation) -> None:
         doubt = self._doubt
         if self.phase is not Phase.IN_DOUBT or confirmation.number != doubt.round:
             return
@@ -398,7 +402,7 @@ class HandoverMachine:
         self._note_opened(confirmation.opened)
         if confirmation.is_witness and peer.member in doubt.acquainted:
             doubt.has_witness = True
-        self._end_round_if_complete(now)
+        self._end_round_if_complete()
 
     def _on_farewell(self, peer: Peer, farewell: Farewell) -> None:
         if not peer.has_said_farewell:

@@ -132,17 +132,17 @@ class Admit(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class Recall(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The holder must save and release a key, because another process waits for it."""
+    """The holder must release a key, because another process waits for it."""
 
     key: bytes
 
 
 class RecallAll(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The holder must save and release the keys that it has now."""
+    """The holder must release the keys that it has now."""
 
 
 class Discard(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The holder must release keys without saving their values, because another node may have opened them."""
+    """The holder must release keys without using or saving their values, because another node may have opened them."""
 
     keys: tuple[bytes, ...]
 
@@ -154,17 +154,24 @@ class Lease(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class Drain(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """From now on, the holder must save and release each key as soon as no block waits for it."""
+    """Only a node of 0.13.0 gives this order, to the worker processes of a reload. Delete it after 0.14.0."""
 
     is_final: bool
-    """Whether the time for calls is over, so that the holder must refuse blocks, and cut off those that run."""
+    """Whether it means the same as :class:`Stop`. Otherwise it is ignored."""
 
 
 class Stop(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The node leaves, so the holder must give up what it has not saved, and refuse all blocks."""
+    """The node leaves, so the holder must refuse all blocks, and release its keys."""
 
 
-Order: TypeAlias = Admit | Recall | RecallAll | Discard | Lease | Drain | Stop
+class Refuse(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """The holder must refuse all blocks, because a peer has another store."""
+
+    reason: str
+    """The end of the sentence that the blocks raise; empty if the holder is to accept blocks again."""
+
+
+Order: TypeAlias = Admit | Recall | RecallAll | Discard | Lease | Drain | Stop | Refuse
 
 
 # --- what a machine asks its node to do

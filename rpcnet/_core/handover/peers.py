@@ -104,6 +104,8 @@ class Peer(msgspec.Struct, eq=False):
     member: Member
     state: PeerState = PeerState.ABSENT
     is_suspected: bool = False
+    is_passed_over: bool = False
+    """Whether the node opens keys without waiting for the peer's answer; see ``advisory.py``."""
 
     # What this node has to tell the peer.
     absence: AbsenceRecord | None = None

@@ -101,13 +101,13 @@ def changes(client: Mapping[str, Any], server: Mapping[str, Any]) -> Changes:
 
 def _compare(client: Side, server: Side) -> Changes:
     """Compare the arguments and requests in one direction, and the result and the errors in the other."""
-    to_server = _Comparison(client, server, client.method.full_name)
+    to_server = Comparison(client, server, client.method.full_name)
     to_server.parameters()
     sent = client.method.requests
     taken = server.method.requests
     if sent is not None and taken is not None:
         to_server.compare(f"the items of {client.method.requests_name!r}", sent, taken)
-    to_client = _Comparison(server, client, client.method.full_name)
+    to_client = Comparison(server, client, client.method.full_name)
     to_client.compare("the result", server.method.result, client.method.result)
     for name, error in client.method.errors.items():
         if name in server.method.errors:
@@ -136,7 +136,7 @@ def _is_array_compatible(written: TypeSchema, read: TypeSchema) -> bool:
     return accepts_dtypes and len(written.shape) == len(read.shape) and accepts_sizes
 
 
-class _Comparison:
+class Comparison:
     """Compares what one side writes with what the other reads, and collects the differences.
 
     In its methods, ``written`` is a type of the writer, ``read`` is the reader's type at the same place, and ``path``

@@ -62,12 +62,21 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from rpcnet._core.handover import STORED_PREFIX
 from rpcnet._handlers.abandoning import CLEANUP_TIMEOUT
 from rpcnet._handlers.errors import is_or_has
 from rpcnet._handlers.running_batch import noted_for_batch, while_batch_is_blocked
 from rpcnet._handlers.threads.limiter import ThreadLimiter
 from rpcnet._middleware.middleware import sole_error
-from rpcnet._services.loaded import Cache, LoadedStatistics, Loader, exclusive_methods_of, loaders_of, served_caches
+from rpcnet._services.loaded import (
+    HAS_STORED,
+    Cache,
+    LoadedStatistics,
+    Loader,
+    exclusive_methods_of,
+    loaders_of,
+    served_caches,
+)
 from rpcnet._util.app_context import app_context
 from rpcnet._util.concurrency.threads import (
     Portal,
@@ -79,6 +88,7 @@ from rpcnet._util.concurrency.threads import (
 from rpcnet._util.context import inherited_deadline, own_node, served_call
 from rpcnet._util.error_copies import copy_of_error
 from rpcnet._util.lost_work import note_lost_work
+from rpcnet.config import RpcConfig
 from rpcnet.errors import DeadlineExceeded, ResourceExhausted, StatusError, Unavailable
 from rpcnet.service import ServiceDefinition
 
@@ -87,7 +97,9 @@ from .reloads import Reloads
 from .value_collector import SLOW_LOAD, ValueCollector, may_have_cycle
 
 if TYPE_CHECKING:
-    from .exclusive_values import ExclusiveCache
+    from rpcnet._handlers.stored.tables import StoredValues
+
+    from .lines import KeyLines
 
 log = logging.getLogger("rpcnet.rpc")
 _REVIEW_INTERVAL = 0.1
@@ -262,7 +274,7 @@ class ValueCache:
         """Wait for a place, within ``queue_timeout``, and then for the end of the load."""
         self._review()
         entry = use.entry
-        timeout = self._owner.queue_timeout
+        timeout = self._owner.config.queue_timeout
         with trio.move_on_at(deadline):  # for tasks and threads that are not cancelled with their call
             with trio.move_on_after(math.inf if timeout is None else timeout):
                 await entry.placed.wait()
@@ -574,11 +586,12 @@ def _bridge() -> Any:
 
 
 class LoadedValues:
-    """The caches of all service objects of a node or a worker process.
+    """The caches and the stored values of all service objects of a node or a worker process.
 
     Args:
-        queue_timeout: seconds for which a call may wait for a place; None for no limit.
+        config: says for how long a call may wait.
         threads: limits the threads of the plain ``def`` handlers.
+        name_of_method: returns the full name of the method with a number.
     """
 
     # `running` sets these attributes. The first two identify the run of Trio and its thread.
@@ -591,8 +604,9 @@ class LoadedValues:
     _nursery: trio.Nursery
     _context: Context
 
-    def __init__(self, queue_timeout: float | None, threads: ThreadLimiter) -> None:
-        self.queue_timeout = queue_timeout
+    def __init__(self, config: RpcConfig, threads: ThreadLimiter, name_of_method: Callable[[int], str]) -> None:
+        self.config = config
+        self.name_of_method = name_of_method
         self.threads = threads
         self.lock = threading.RLock()  # the garbage collector may end a use at any moment
         self.collector = ValueCollector()
@@ -605,14 +619,18 @@ class LoadedValues:
         self._by_object: dict[int, dict[Loader, Cache]] = {}
         """The caches of each service object, by the ``id()`` of that object."""
         self.caches: list[ValueCache] = []
-        self.exclusive: dict[str, ExclusiveCache] = {}
-        """The caches of the methods with ``exclusive=True``, by name. They are not among ``caches``."""
+        self.lines: dict[str, KeyLines] = {}
+        """The lines of exclusive and stored values, by the name under which nodes hand their keys over."""
+        self.stored: StoredValues | None = None
+        """None unless a service has a method with ``@stored``."""
+        self.writing_blocks: dict[tuple[object, object], Any] = {}
+        """The blocks that write their values, by the task or thread that is inside them; see ``nesting.py``."""
         self._changes = trio.lowlevel.ParkingLot()
         """Where :meth:`closing_unused` waits for a value to be opened or closed."""
 
     def __bool__(self) -> bool:
-        """Return whether there are any caches."""
-        return bool(self._by_object)
+        """Return whether there are any caches or stored values."""
+        return bool(self._by_object or self.lines)
 
     def add(self, service: object, definition: ServiceDefinition) -> bool:
         """Create the caches of a service object; return whether they need an asyncio loop."""
@@ -626,21 +644,31 @@ class LoadedValues:
             caches[loader] = self._add_exclusive(name, loader, service, definition)
         if caches:
             self._by_object[id(service)] = caches
+        if hasattr(type(service), HAS_STORED):
+            self._add_stored(service, definition)
         return definition.asyncio and any(loader.is_async for loader in caches)
 
     def _add_exclusive(self, name: str, loader: Loader, service: object, definition: ServiceDefinition) -> Cache:
         from .exclusive_values import ExclusiveCache  # noqa: PLC0415 - most programs have no exclusive values
 
         self.threads.services_with_lines.add(definition.name)
-        self.exclusive[name] = ExclusiveCache(
-            name, loader, loader.saver_of(service), self, in_asyncio=definition.asyncio
-        )
-        return self.exclusive[name]
+        cache = ExclusiveCache(name, loader, loader.saver_of(service), self, in_asyncio=definition.asyncio)
+        self.lines[name] = cache
+        return cache
+
+    def _add_stored(self, service: object, definition: ServiceDefinition) -> None:
+        from rpcnet._handlers.stored.tables import StoredValues  # noqa: PLC0415 - most programs have no stored values
+
+        stored = self.stored or StoredValues(self)
+        for table in stored.add(service, definition.name):
+            self.stored = stored
+            self.threads.services_with_lines.add(definition.name)
+            self.lines[STORED_PREFIX + table.name] = table.lines
 
     def statistics(self) -> dict[str, LoadedStatistics]:
         """Return the counters by method."""
         shared = {cache.name: cache.statistics() for cache in self.caches}
-        return shared | {name: cache.statistics() for name, cache in self.exclusive.items()}
+        return shared | {lines.name: lines.statistics() for lines in self.lines.values()}
 
     def start_task(self, function: Callable[[], Awaitable[None]], name: str) -> None:
         """Start the task of a value. It sees the variables that the application has set, and none of any call."""
@@ -672,8 +700,8 @@ class LoadedValues:
                 # Register the caches where the `@loaded` methods look for them. Several nodes may serve one object.
                 for identity, caches in self._by_object.items():
                     served_caches.setdefault(identity, {})[node] = caches
-                for name, exclusive in self.exclusive.items():
-                    self.start_task(exclusive.run, name)
+                for lines in self.lines.values():
+                    self.start_task(lines.close_idle_keys, lines.name)
                 try:
                     yield
                 except Exception as error:  # noqa: BLE001 - raised again below, without a group
@@ -708,24 +736,18 @@ class LoadedValues:
         try:
             yield
         finally:
-            # A node saves its exclusive values before it leaves. So some are only left if a service has crashed, whose
-            # nursery then cancels this code.
-            saving = [cache for cache in self.exclusive.values() if cache.begin_last_saves()]
-            if saving:
-                with trio.move_on_after(CLEANUP_TIMEOUT, shield=True):
-                    await self.wait_for_saves()
             self._stop()
             while any(cache.has_unused for cache in self.caches):
                 await self._changes.park()
-            await self.wait_for_saves()
+            await self.wait_for_writes()
 
-    async def wait_for_saves(self) -> None:
-        """Wait until no exclusive value is left to be saved. A checkpoint only if it waits."""
-        while any(cache.has_work for cache in self.exclusive.values()):
+    async def wait_for_writes(self) -> None:
+        """After the lines have stopped, wait for the saves and commits under way. A checkpoint only if it waits."""
+        while any(lines.has_work for lines in self.lines.values()):
             await self._changes.park()
 
     def _stop(self) -> None:
         for cache in self.caches:
             cache.stop()
-        for exclusive in self.exclusive.values():
-            exclusive.stop()
+        for lines in self.lines.values():
+            lines.stop()

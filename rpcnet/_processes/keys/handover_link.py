@@ -1,6 +1,6 @@
-"""Connects the exclusive values of a worker process with its node, which decides who may have a key.
+"""Connects the exclusive and stored values of a worker process with its node, which decides who may have a key.
 
-Both directions use ``Message.HANDOVER``. Its argument begins with the name of the ``@loaded`` method::
+Both directions use ``Message.HANDOVER``. Its argument begins with the name under which the keys are handed over::
 
     to the node              [method, key, number]    claim a key
                              [method, key, None]      release a key
@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from rpcnet._core.handover.messages import Drain, Key, Order
+from rpcnet._core.handover.messages import Key, Order
 from rpcnet._handlers.loaded.loaded_values import LoadedValues
 from rpcnet._processes.process_socket import Message, ProcessSocket
 
@@ -37,34 +37,29 @@ def write_order(method: str, order: Order) -> list[object]:
 
 
 class NodeLink:
-    """The worker process's side, for all its exclusive methods."""
+    """The worker process's side, for all its exclusive and stored values."""
 
     def __init__(self, sock: ProcessSocket, loaded: LoadedValues) -> None:
         self._loaded = loaded
-        for name, cache in loaded.exclusive.items():
-            cache.keeper = _KeeperInNode(sock, name)
-            cache.lease_clock = lease_clock
+        for name, lines in loaded.lines.items():
+            lines.keeper = _KeeperInNode(sock, name)
+            lines.lease_clock = lease_clock
 
     def take(self, argument: Any) -> None:
         """Follow the order in a message."""
         method, order = argument
-        self._loaded.exclusive[method].take(msgspec.convert(order, Order, builtin_types=(bytes,)))
+        self._loaded.lines[method].take(msgspec.convert(order, Order, builtin_types=(bytes,)))
 
-    def drain(self) -> None:
-        """Save each value as soon as no block waits for it, because this process gets no more calls."""
-        for cache in self._loaded.exclusive.values():
-            cache.take(Drain(is_final=False))
-
-    def save_all(self, then: Callable[[], None]) -> None:
-        """Refuse further blocks, and call a function when all values are saved."""
+    def stop(self, then: Callable[[], None]) -> None:
+        """Refuse further blocks, and call a function when the saves and commits under way have ended."""
 
         async def wait() -> None:
-            await self._loaded.wait_for_saves()
+            await self._loaded.wait_for_writes()
             then()
 
-        for cache in self._loaded.exclusive.values():
-            cache.begin_last_saves()
-        self._loaded.start_task(wait, "rpcnet last saves")
+        for lines in self._loaded.lines.values():
+            lines.stop()
+        self._loaded.start_task(wait, "rpcnet last writes")
 
 
 class _KeeperInNode:

@@ -32,6 +32,7 @@ from .latency import AnyLatency, Latency
 from .memory_links import DatagramKind, DatagramObserver, Link, LinkSettings
 from .memory_network import MemoryNetwork, NetworkStatistics
 from .memory_port import MemoryPort
+from .memory_store import SimulatedStores
 from .memory_threads import run_in_turns, run_plain
 
 __all__ = [
@@ -126,6 +127,8 @@ class SimulatedEnvironment:
             network.set_name(name, ips)
         self.disk: SimulatedDisk = SimulatedDisk()
         """The disk of the host. It survives restarts and crashes of nodes."""
+        self.stores = SimulatedStores(self._rng)
+        """The stores for ``@rpcnet.stored``, which all hosts share."""
         self.starts_at = STARTS_AT
         """The time of the wall clock when the simulation starts, without the offset; in seconds since 1970."""
         self.offset: float = 0.0

@@ -245,7 +245,6 @@ COMMON: tuple[Metric[Statistics], ...] = (
     _of_loaded("handovers_total", "handovers", "Exclusive values that were closed for another process."),
     _of_loaded("waits_total", "waits", "Uses of exclusive values that could not begin immediately."),
     _of_loaded("failed_saves_total", "failed_saves", "Saves of exclusive values that raised an error."),
-    _of_loaded("lost_total", "lost", "Exclusive values that were given up without their save."),
     Metric(
         "rpcnet_server_calls_in_flight",
         "Calls that are waiting or running here, without those that only watch the node.",

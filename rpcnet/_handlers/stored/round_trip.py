@@ -1,0 +1,106 @@
+"""Checks that the next block of a key gets exactly the value that this block has left.
+
+The codec of calls only promises that for the fields that it sends. It drops undeclared attributes, and the code of a
+class may overwrite a field each time that the class is read. A call can live with that. A stored value would lose
+acknowledged changes.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import deque
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from rpcnet._core.codec.copies import IMMUTABLE, MISSING, are_immutable, copied, difference, layout_of
+from rpcnet._types.pydantic_kinds import is_pydantic_model
+
+_SEQUENCES = (list, tuple, deque)
+_BOOKKEEPING = frozenset(
+    {"__pydantic_fields_set__", "__orig_class__", "__weakref__", "__dict__", "_attrs_cached_hash", "_sa_instance_state"}
+)
+"""The attributes in which libraries keep notes about an object."""
+
+
+def first_loss(written: Any, read: Any) -> str | None:
+    """Return the path of the first part of a value that differs in its decoded copy; None if there is none."""
+    kind = type(written)
+    if kind in IMMUTABLE:
+        return None if written == read else difference(written, read)  # `difference` knows that NaN equals NaN.
+    if kind is type(read) and layout_of(kind) is not None:  # type: ignore[arg-type]
+        return _loss_in_attributes(written, read)
+    if isinstance(written, _SEQUENCES) and isinstance(read, _SEQUENCES) and len(written) == len(read):
+        if are_immutable(written) and written == read:
+            return None
+        losses = ((index, first_loss(*pair)) for index, pair in enumerate(zip(written, read, strict=True)))
+    elif isinstance(written, Mapping) and isinstance(read, Mapping) and written.keys() == read.keys():
+        if are_immutable(written.values()) and written == read:
+            return None
+        losses = ((key, first_loss(inner, read[key])) for key, inner in written.items())
+    else:
+        return difference(written, read)
+    return next((f"[{step!r:.40}]{path}" for step, path in losses if path is not None), None)
+
+
+def _loss_in_attributes(written: Any, read: Any) -> str | None:
+    before = _attributes(written)
+    after = _attributes(read)
+    if are_immutable(before.values()) and before == after:
+        return None
+    for name in before | after:
+        is_cached = isinstance(getattr(type(written), name, None), functools.cached_property)
+        if name in _BOOKKEEPING or is_cached:
+            continue
+        # In an attrs class with slots, `getattr` computes a cached property that only one of the objects has yet.
+        own = before[name] if name in before else getattr(written, name, MISSING)
+        other = after[name] if name in after else getattr(read, name, MISSING)
+        path = "" if MISSING is own or MISSING is other else first_loss(own, other)
+        if path is not None:
+            return path if name.startswith("__pydantic_") else f".{name}{path}"
+    return None
+
+
+def _attributes(instance: Any) -> dict[str, Any]:
+    """Return all attributes that an object has, whether or not its class declares them."""
+    attributes: dict[str, Any] = getattr(instance, "__dict__", {})
+    layout = layout_of(type(instance))  # type: ignore[arg-type]
+    if layout is None or not layout.slots:
+        return attributes
+    attributes = attributes.copy()
+    for name, slot in layout.slots.items():
+        try:
+            attributes[name] = slot.__get__(instance)
+        except AttributeError:  # The slot is empty.
+            continue
+    return attributes
+
+
+def with_all_fields_set(value: Any) -> Any:
+    """Return a value in whose pydantic models every field counts as set. It is a copy if that needs a change.
+
+    The codec leaves out a field that was never set. A new default would then change the stored value.
+    """
+    if all(model.__pydantic_fields_set__.issuperset(type(model).__pydantic_fields__) for model in _models_in(value)):
+        return value
+    value = copied(value, {})  # The application may still use its models, for example with `exclude_unset`.
+    for model in _models_in(value):
+        model.__pydantic_fields_set__.update(type(model).__pydantic_fields__)
+    return value
+
+
+def _models_in(value: Any) -> Iterator[Any]:
+    """Yield the pydantic models in a value, at every depth."""
+    if type(value) in IMMUTABLE:
+        return
+    parts: Any = ()
+    if (layout := layout_of(type(value))) is not None:  # type: ignore[arg-type]
+        parts = layout.values(value)[: len(layout.names)]
+        if is_pydantic_model(type(value)):
+            yield value
+    elif isinstance(value, Mapping):
+        parts = value.values()
+    elif isinstance(value, _SEQUENCES):
+        parts = value
+    if not are_immutable(parts):
+        for part in parts:
+            yield from _models_in(part)
