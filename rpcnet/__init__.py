@@ -89,6 +89,7 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
     from ._core.detector.accrual import PhiAccrualDetector as PhiAccrualDetector
     from ._net.security.identity import Security as Security
     from ._net.seeds.seed_sources import SeedSource as SeedSource
+    from ._services.alarms import alarm as alarm
     from ._services.around import around_calls as around_calls
     from ._services.batched import batched as batched
     from ._services.loaded import LoadedValue as LoadedValue, loaded as loaded
@@ -214,6 +215,7 @@ _HOMES: dict[str, tuple[str, ...]] = {
     "_clients.nursery": ("ClusterNursery", "RemoteTask"),
     "_clients.registries": ("NodeRegistry", "WorkerRegistry"),
     "_clients.scatter.scatter": ("ScatterResults", "scatter"),
+    "_services.alarms": ("alarm",),
     "_services.around": ("around_calls",),
     "_services.batched": ("batched",),
     "_services.loaded": ("LoadedValue", "loaded"),

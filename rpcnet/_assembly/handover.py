@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from rpcnet._processes.process import WorkerProcess
     from rpcnet._tasks.channels.subscriptions import SubscriptionHub
 
+    from .alarms import Alarms
     from .store_check import StoreCheck
 
 log = logging.getLogger("rpcnet.node")
@@ -83,8 +84,11 @@ class _Method:
 
     outboxes: Outboxes
 
-    def __init__(self, name: str, machine: HandoverMachine, now: Callable[[], float]) -> None:
+    def __init__(
+        self, name: str, machine: HandoverMachine, now: Callable[[], float], note_alarm: Callable[[], None]
+    ) -> None:
         self.name = name
+        self.note_alarm = note_alarm
         self.machine = machine
         self.holders: dict[Holder, Callable[[Order], None]] = {}
         """What gives an order to each holder."""
@@ -173,6 +177,8 @@ class Handovers:
 
     store_check: StoreCheck | None = None
     """Compares the node's store with the stores of its peers; None without stored values, and in a server."""
+    alarms: Alarms | None = None
+    """Runs the alarms of stored values; None without alarms."""
 
     def __init__(
         self,
@@ -204,7 +210,7 @@ class Handovers:
                 machine: HandoverMachine = AdvisoryMachine(self._me, self._now(), tolerance)
             else:
                 machine = HandoverMachine(self._me, self._now(), tolerance, max_keys)
-            self._methods[name] = _Method(name, machine, self._now)
+            self._methods[name] = _Method(name, machine, self._now, self._note_alarm)
         for name, own_lines in lines.items():
             own_lines.keeper = self._methods[name]
             own_lines.lease_clock = self._now
@@ -212,7 +218,14 @@ class Handovers:
 
     def service(self) -> Handover:
         """Return the built-in service that receives the messages of peers."""
-        return Handover(lambda: self._me.boot_id, self._receive, self._has_token)
+        return Handover(lambda: self._me.boot_id, self._receive, self._has_token, self._run_alarm)
+
+    async def _run_alarm(self, name: str, key: bytes, time: int) -> bool:
+        return self.alarms is not None and await self.alarms.run_here(name, key, time)
+
+    def _note_alarm(self) -> None:
+        if self.alarms is not None:
+            self.alarms.look_soon()
 
     async def _has_token(self, token: int) -> bool:
         if self.store_check is None:
@@ -246,6 +259,8 @@ class Handovers:
                     nursery.start_soon(self._follow_membership, self._cluster)
                 if self.store_check is not None:
                     nursery.start_soon(self.store_check.run, name="rpcnet store check")
+                if self.alarms is not None:
+                    nursery.start_soon(self.alarms.run, name="rpcnet alarms")
                 for method in self._methods.values():
                     nursery.start_soon(method.keep_performing)
                 interval = min(method.machine.tick_interval for method in self._methods.values())
@@ -263,9 +278,9 @@ class Handovers:
         for name, method in self._methods.items():
             method.outboxes = Outboxes(nursery, name, self._me, self.stub, batch_size)
 
-    def stub(self, node_id: str) -> Handover:
+    def stub(self, node_id: str, timeout: float | None = None) -> Handover:
         """Return a stub for the service of a peer, once the protocol runs."""
-        return self._client.stub(Handover, node=node_id, timeout=self._config.detector.pause_tolerance)
+        return self._client.stub(Handover, node=node_id, timeout=timeout or self._config.detector.pause_tolerance)
 
     async def _follow_membership(self, cluster: ClusterSide) -> None:
         news = cluster.hub.subscribe((NodeEvent, WritableChanged), ())
@@ -288,6 +303,8 @@ class Handovers:
             has_joined = self._has_joined or cluster.has_given_up_joining()
         for method in self._methods.values():
             method.tick(cluster, has_joined=has_joined, is_writable=is_writable)
+        if has_joined and self.alarms is not None:
+            self.alarms.may_begin.set()
 
     def _follow_boot_id(self, cluster: ClusterSide) -> None:
         """Take the node's new boot id, after a conflict of names or a restart with a clock that was set back."""
@@ -314,10 +331,12 @@ class Handovers:
         self.tick_soon()  # The process needs a lease.
 
     def take_message(self, process: WorkerProcess, argument: Any) -> None:
-        """Handle the claim or the release of a worker process."""
+        """Handle the claim, the release or the alarm of a worker process."""
         name, key, claim = argument
         method = self._methods[name]
-        if claim is None:
+        if key is None:
+            self._note_alarm()
+        elif claim is None:
             method.machine.release(self._processes[process], key, self._now())
         else:
             method.machine.claim(self._processes[process], key, claim, self._now())
@@ -339,6 +358,8 @@ class Handovers:
         parts = [self._ended_store_counts, *(process.store_counts for process in self._processes)]
         if own is not None:
             parts.append(attrs.astuple(own.statistics()))
+        if self.alarms is not None:
+            parts.append(attrs.astuple(self.alarms.counters.statistics()))
         return StoreStatistics(*_sum_of(parts))
 
     # --- leaving

@@ -59,6 +59,8 @@ from rpcnet._builtin.followers import Followers
 from rpcnet._builtin.keys import ClusterKeys, KeyHost, KeysService
 from rpcnet._clients.jobs.demand import UnseenDemand
 from rpcnet._clients.middleware import ClientCall
+from rpcnet._core.balancing.affinity import owners_of
+from rpcnet._core.balancing.ejections import KEYS_STAY
 from rpcnet._core.balancing.failing import FAILING_TAG
 from rpcnet._core.balancing.load_estimator import NO_REPORTS, ReportedLoads
 from rpcnet._core.broadcast.user_events import UserState, UserStatistics
@@ -302,12 +304,10 @@ class NodeAssembly(ServerAssembly):
         super()._prepare_handovers()
         handovers = self._handovers
         if handovers is not None and handovers.stored_names:
-            from rpcnet._store.connections import Store  # noqa: PLC0415 - most programs have no stored values
-
-            from .store_check import StoreCheck  # noqa: PLC0415 - as above
+            from .store_check import StoreCheck  # noqa: PLC0415 - most programs have no stored values
 
             handovers.store_check = StoreCheck(
-                Store(self._store_setting, self._directory, "@rpcnet.stored"),
+                self._store(),
                 handovers.stored_names,
                 own_id=self.local.id,
                 snapshot=self.registry.snapshot,
@@ -351,6 +351,11 @@ class NodeAssembly(ServerAssembly):
         has_listened = now >= self._joined_at + _LONE_PROBES * self.config.detector.probe_interval
         is_probed = self.endpoint.membership.count_pings() > 0
         return has_listened and (not is_probed or now >= self._expects_peers_until)
+
+    def _other_owner(self, service: str, key: str) -> str | None:
+        candidates = self.registry.snapshot().key_owners(service, Selector(), trio.current_time() - KEYS_STAY)
+        owners = owners_of(key, candidates)
+        return owners[0].id if owners and owners[0].id != self.local.id else None
 
     def _has_given_up_joining(self) -> bool:
         is_in_background = self._has_started and bool(self._book) and not self._must_join

@@ -96,7 +96,9 @@ from .lifetime import serving
 
 if TYPE_CHECKING:
     from rpcnet._processes.app_metrics import Part
+    from rpcnet._store.connections import Store
 
+    from .alarms import Alarms
     from .handover import ClusterSide, Handovers
     from .pools import ProcessPools
 
@@ -544,6 +546,8 @@ class ServerAssembly:
             is_replaced=self._is_replaced,
             announce_runs=self._announce,
         )
+        if self.table.alarms and self._handovers is not None:
+            self._handovers.alarms = self._create_alarms(self._periodic, self._handovers)
         return {
             "RPC server": lambda _: RpcServerTask(
                 bus=self.bus,
@@ -554,6 +558,28 @@ class ServerAssembly:
                 periodic=self._periodic,
             )
         }
+
+    def _create_alarms(self, calls: PeriodicCalls, handovers: Handovers) -> Alarms:
+        from .alarms import Alarms  # noqa: PLC0415 - most programs have no alarms
+
+        return Alarms(
+            self.table.alarms,
+            self._store(),
+            calls=calls,
+            draining=self.endpoint.draining,
+            owner_of=self._other_owner,
+            stub=handovers.stub,
+        )
+
+    def _store(self) -> Store:
+        """Return the store, for what this process does with it besides serving stored values."""
+        from rpcnet._store.connections import Store  # noqa: PLC0415 - most programs have no stored values
+
+        return Store(self._store_setting, self._directory, "@rpcnet.stored")
+
+    def _other_owner(self, service: str, key: str) -> str | None:
+        """Return the id of the node that owns a key; None if that is this one, as it always is for a server."""
+        return None
 
     async def _announce(self) -> None:
         """Tell the cluster which periodic methods still run here. A standalone server has no cluster."""

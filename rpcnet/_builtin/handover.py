@@ -1,7 +1,7 @@
 """The built-in service through which nodes hand the keys of exclusive and stored values over to each other.
 
-It carries the messages of ``_core/handover``, and lets nodes compare their stores (``_assembly/store_check.py``). Only
-nodes with such values have it.
+It carries the messages of ``_core/handover``, lets nodes compare their stores (``_assembly/store_check.py``), and
+passes alarms to the owners of their keys (``_assembly/alarms.py``). Only nodes with such values have it.
 
 The rules of this file:
 
@@ -42,6 +42,7 @@ class Handover:
         boot_id: returns the boot id of this node.
         receive: takes the name under which keys are handed over, the sender and the messages.
         has_token: returns whether this node's store has a token.
+        run_alarm: runs an alarm on this node, and returns whether it could.
     """
 
     def __init__(
@@ -49,7 +50,9 @@ class Handover:
         boot_id: Callable[[], int],
         receive: Callable[[str, Member, list[Message]], None],
         has_token: Callable[[int], Awaitable[bool]],
+        run_alarm: Callable[[str, bytes, int], Awaitable[bool]],
     ) -> None:
+        self._run_alarm = run_alarm
         self._boot_id = boot_id
         self._receive = receive
         self._has_token = has_token
@@ -78,6 +81,22 @@ class Handover:
         if not current_call().peer.is_member:
             raise PermissionDenied("only a member of the cluster may compare stores")
         return await self._has_token(token)
+
+    @rpc
+    async def run_alarm(self, name: str, key: bytes, time: int) -> bool:
+        """Run the alarm of a key that this node owns, and wait for its end. Return False if this node cannot run it.
+
+        Args:
+            name: the stored name.
+            key: the key as UTF-8.
+            time: when the alarm is due, in microseconds since 1970.
+
+        Raises:
+            PermissionDenied: the caller is not a member of the cluster.
+        """
+        if not current_call().peer.is_member:
+            raise PermissionDenied("only a member of the cluster may pass an alarm on")
+        return await self._run_alarm(name, key, time)
 
 
 class Outboxes:

@@ -75,7 +75,7 @@ class _OwnSession:
 
 
 def is_own_call(call: IncomingCall) -> bool:
-    """Return whether a call is a run of a periodic method."""
+    """Return whether a call is a run of a periodic method or of an alarm."""
     return isinstance(call.session, _OwnSession)
 
 
@@ -124,6 +124,7 @@ class PeriodicCalls:
         self, nursery: trio.Nursery, handlers: Mapping[int, Handler], start: Callable[[IncomingCall], None]
     ) -> None:
         """Call methods, given by their numbers, in tasks of a nursery; ``start`` starts a call."""
+        self._start = start
         for number, handler in handlers.items():
             method = handler.definition
             affinities: list[Affinity | None] = [None]
@@ -131,6 +132,18 @@ class PeriodicCalls:
                 affinities = [(index, TO_PROCESS) for index in range(handler.pool_size)]
             for affinity in affinities:
                 nursery.start_soon(self._keep_calling, number, handler, affinity, start, name=method.full_name)
+
+    async def call_once(
+        self, number: int, handler: Handler, arguments: tuple[object, ...], affinity: Affinity
+    ) -> StatusError | None:
+        """Call the method of an alarm, after :meth:`start`, and return its error. Cancelling only ends the wait."""
+        session = _OwnSession(*self._peer)
+        call = IncomingCall(session, 0, 0, number, handler.codec.encode_arguments(arguments, {}))
+        call.deadline = trio.current_time() + (cast("Schedule", handler.definition.schedule).timeout or math.inf)
+        call.affinity = affinity
+        self._start(call)
+        await session.ended.wait()
+        return session.error
 
     async def _keep_calling(
         self, number: int, handler: Handler, affinity: Affinity | None, start: Callable[[IncomingCall], None]

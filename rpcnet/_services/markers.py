@@ -34,12 +34,13 @@ _DECORATORS = {
     "__rpcnet_rpc__": "@rpc",
     "__rpcnet_batched__": "@batched",
     "__rpcnet_around_calls__": "@around_calls",
+    "__rpcnet_alarm__": "@alarm",  # This comes first, because an alarm has a schedule too.
     SCHEDULE: "@periodic",
     LOADER: "@loaded",
 }
 """The name of each decorator, by the attribute that it sets."""
 _MIDDLEWARE = "middleware"
-_MUST_RUN = (_MIDDLEWARE, "@around_calls", "@periodic")
+_MUST_RUN = (_MIDDLEWARE, "@around_calls", "@periodic", "@alarm")
 """The decorators whose functions nobody calls by name, so that no call fails if they have no effect."""
 _Problem = tuple[str, str]
 """A decorator that has no effect, and a message that names its function and the remedy."""

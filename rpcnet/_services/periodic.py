@@ -44,14 +44,14 @@ from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ConfigError
 
 from .decorators import awaitable, hidden_functions
-from .definitions import Kind, MethodDefinition, Schedule, Shape
+from .definitions import Kind, MethodDefinition, Parameter, Schedule, Shape
 from .loaded import LOADER
 
 SCHEDULE = "__rpcnet_periodic__"
 """The attribute of a periodic method that holds its ``Schedule``."""
 # The limits of `every` and `timeout`, in seconds.
-_SHORTEST = 0.01
-_LONGEST = 366 * 86400
+SHORTEST = 0.01
+LONGEST = 366 * 86400
 
 
 def periodic[F: Callable[[Any], object]](
@@ -88,10 +88,9 @@ def periodic[F: Callable[[Any], object]](
 
     def decorate(method: F, /) -> F:
         where = getattr(method, "__qualname__", "periodic")
-        _check_method(method, where)
-        check_number(f"{where}: every", every, _SHORTEST, _LONGEST)
+        check_number(f"{where}: every", every, SHORTEST, LONGEST)
         if timeout is not None:
-            check_number(f"{where}: timeout", timeout, _SHORTEST, _LONGEST)
+            check_number(f"{where}: timeout", timeout, SHORTEST, LONGEST)
         if on not in ("one", "each"):
             raise ConfigError(f"{where}: on = {on!r}: must be 'one' or 'each'")
         if processes not in (None, "one", "all"):
@@ -106,31 +105,35 @@ def periodic[F: Callable[[Any], object]](
             timeout=None if timeout is None else float(timeout),
             processes=processes,
         )
+        check_own_method(method, schedule, where)
         setattr(method, SCHEDULE, schedule)
         return method
 
     return decorate
 
 
-def _check_method(method: object, where: str) -> None:
-    """Reject a method that a node could not call periodically."""
+def check_own_method(method: object, schedule: Schedule, where: str) -> None:
+    """Reject a method that a node could not call by itself, periodically or as an alarm."""
+    what = "a periodic method" if schedule.alarm is None else "an alarm"
+    parameters = ["self"] if schedule.alarm is None else ["self", "the key", "the value"]
     if not isinstance(method, types.FunctionType):
-        raise ConfigError(f"{where}: a periodic method must be written with def, and not be {type(method).__name__}")
+        raise ConfigError(f"{where}: {what} must be written with def, and not be {type(method).__name__}")
     inner = inspect.unwrap(method)
     if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
-        raise ConfigError(f"{where}: a periodic method cannot be a generator")
+        raise ConfigError(f"{where}: {what} cannot be a generator")
     if any(hasattr(method, mark) for mark in ("__rpcnet_rpc__", "__rpcnet_batched__", LOADER)):
-        raise ConfigError(f"{where}: @periodic must be its only decorator of rpcnet")
+        raise ConfigError(f"{where}: {schedule.decorator} must be its only decorator of rpcnet")
     try:
-        signature_of(method).bind(None)  # None stands for `self`.
+        signature_of(method).bind(*parameters)
     except TypeError:
-        raise ConfigError(f"{where}: a periodic method is called with self alone") from None
+        arguments = "self alone" if schedule.alarm is None else "self, the key and the value"
+        raise ConfigError(f"{where}: {what} is called with {arguments}") from None
 
 
 def periodic_methods(
     cls: type, service: str, rpcs: Collection[str], *, asyncio: bool
 ) -> Mapping[str, MethodDefinition]:
-    """Return the definitions of the periodic methods of a class, sorted by name.
+    """Return the definitions of the periodic methods and the alarms of a class, sorted by name.
 
     Args:
         cls: the class.
@@ -149,8 +152,11 @@ def periodic_methods(
             schedule = inspect.getattr_static(function, SCHEDULE, None)
             if schedule is not None:
                 schedules[name] = schedule
-            elif any(hasattr(hidden, SCHEDULE) for hidden in hidden_functions(member, f"{base.__qualname__}.{name}")):
-                raise ConfigError(f"{base.__name__}.{name}: another decorator hides @periodic; put @periodic on top")
+                continue
+            for hidden in hidden_functions(member, f"{base.__qualname__}.{name}"):
+                if hasattr(hidden, SCHEDULE):
+                    ours = getattr(hidden, SCHEDULE).decorator
+                    raise ConfigError(f"{base.__name__}.{name}: another decorator hides {ours}; put {ours} on top")
 
     # Check the method that will really be called, which may be an override without the decorator.
     definitions = {}
@@ -158,8 +164,9 @@ def periodic_methods(
         where = f"{cls.__name__}.{name}"
         member = inspect.getattr_static(cls, name)
         if name in rpcs:
-            raise ConfigError(f"{where}: a method cannot be both periodic and an rpc; let one call the other")
-        _check_method(member, where)
+            what = "periodic" if schedule.alarm is None else "an alarm"
+            raise ConfigError(f"{where}: a method cannot be both {what} and an rpc; let one call the other")
+        check_own_method(member, schedule, where)
         # `awaitable` sees through a plain decorator around an `async def`.
         if inspect.iscoroutinefunction(awaitable(member, asyncio=asyncio)):
             kind = Kind.ASYNCIO if asyncio else Kind.ASYNC
@@ -170,8 +177,11 @@ def periodic_methods(
 
 
 def periodic_definition(service: str, name: str, schedule: Schedule, kind: Kind = Kind.ASYNC) -> MethodDefinition:
-    """Return the definition of a periodic method: it takes nothing, and returns nothing."""
-    return MethodDefinition(name, service, Shape.UNARY, (), type(None), idempotent=False, kind=kind, schedule=schedule)
+    """Return the definition of a periodic method: it takes nothing, and returns nothing. An alarm takes its key."""
+    parameters = () if schedule.alarm is None else (Parameter("key", bytes),)
+    return MethodDefinition(
+        name, service, Shape.UNARY, parameters, type(None), idempotent=False, kind=kind, schedule=schedule
+    )
 
 
 def check_choice_of_processes(method: MethodDefinition, n_processes: int) -> None:

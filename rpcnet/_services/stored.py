@@ -75,6 +75,9 @@ class Table(Protocol):
     def delete(self, key: object) -> Any:
         """Remove the row of a key."""
 
+    def watch(self, key: object) -> Any:
+        """Return an iterable of the committed values of a key, for ``for`` and ``async for``."""
+
     def keys(self) -> Any:
         """Return an iterable of the keys, for ``for`` and ``async for``."""
 
@@ -85,11 +88,11 @@ served_tables: dict[int, dict[object, Mapping[str, Table]]] = {}
 This file only reads the dict. A node adds its tables for as long as it serves an object."""
 
 
-class StoredKeys[K](Protocol):
-    """The keys of a stored name, for ``for`` in a plain method and for ``async for`` in an async method."""
+class _AnyIterable[T](Protocol):
+    """What ``for`` can iterate over in a plain method, and ``async for`` in an async method."""
 
-    def __iter__(self) -> Iterator[K]: ...
-    def __aiter__(self) -> AsyncIterator[K]: ...
+    def __iter__(self) -> Iterator[T]: ...
+    def __aiter__(self) -> AsyncIterator[T]: ...
 
 
 class _Block:
@@ -165,6 +168,17 @@ class StoredValue[T](_Block):
         table, key = self._keys[0]
         return table.delete(key)
 
+    def watch(self) -> _AnyIterable[T]:
+        """Return an iterable of the key's committed values, for ``for`` or ``async for``.
+
+        It gives the current value, and then always reaches the latest one. It may skip values, and delays no block. It
+        waits for the row to exist, and ends when it finds the row deleted. A commit in the same process reaches it
+        immediately, and any other commit within about a second.
+        """
+        table, key = self._keys[0]
+        values: _AnyIterable[T] = table.watch(key)
+        return values
+
 
 class _Together[T](_Block):
     __slots__ = ()
@@ -236,9 +250,9 @@ class _BoundMethod[K, T]:
             _, key = signature.bind(self._service, *(() if key is None else (key,)), **named).arguments.values()
         return StoredValue(((self._table(), key),))
 
-    def keys(self) -> StoredKeys[K]:
+    def keys(self) -> _AnyIterable[K]:
         """Return an iterable of the keys that have a row, for ``for`` or ``async for``. It reads a page at a time."""
-        keys: StoredKeys[K] = self._table().keys()
+        keys: _AnyIterable[K] = self._table().keys()
         return keys
 
 
@@ -249,7 +263,7 @@ class StoredMethod[K, T]:
     """Is set when the class is created, because annotations may use the names in the class."""
 
     def __init__(self, name: str, function: Callable[[Any, K], T], migrate: Callable[[Any], Any] | None) -> None:
-        self._name = name
+        self.name = name
         self._function = function
         self._migrate = migrate
         self.__doc__ = function.__doc__
@@ -274,7 +288,7 @@ class StoredMethod[K, T]:
                 f"{where}: a block cannot change {show(value_type)} in place, so its changes would be lost. Return a "
                 "list, a dict, or a dataclass that is not frozen"
             )
-        self.declaration = Declaration(self._name, self._function, key_type, value_type, read_key, self._migrate)
+        self.declaration = Declaration(self.name, self._function, key_type, value_type, read_key, self._migrate)
         setattr(cls, HAS_STORED, True)
 
     @overload

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, ClassVar
 
-from .rows import Row, SchemaRecord, StoreError, Write
+from .rows import AlarmQueue, Row, SchemaRecord, StoreError, Write
 
 FORMAT = 1
 """The version of the tables."""
@@ -14,6 +14,13 @@ LOCK_TIMEOUT = 5
 """Seconds for which a statement waits for the lock of another process."""
 _TOKEN_LIFETIME = 86400
 """Seconds after which a token is removed whose node has crashed before it could do so itself."""
+_FIRST_ALARM = "(SELECT {0} FROM rpcnet_values WHERE name = ? AND {1} ORDER BY {0} LIMIT 1)"
+_DUE_KEYS = "SELECT key FROM rpcnet_values WHERE name = ? AND {1} AND {0} <= ? ORDER BY {0} LIMIT ?"
+# The backoff is one second, and doubles with each attempt up to 256 seconds. A claim leaves the version as it is.
+_CLAIM = """UPDATE rpcnet_values SET
+        alarm_retry = ? + 1000000 * (1 << CASE WHEN alarm_attempts < 8 THEN alarm_attempts ELSE 8 END),
+        alarm_attempts = alarm_attempts + 1
+    WHERE name = ? AND {} RETURNING key, alarm_at"""
 
 
 class Database(ABC):
@@ -21,6 +28,9 @@ class Database(ABC):
 
     After a failure or a cancellation, the connection can only be closed.
     """
+
+    among_claimed: ClassVar[str]
+    """The condition that a key is a result of the query in ``{}``. It must not wait for the lock of a row."""
 
     @abstractmethod
     async def execute(self, statement: str, *parameters: object) -> list[Any]:
@@ -33,6 +43,10 @@ class Database(ABC):
     @abstractmethod
     async def read(self, keys: Sequence[tuple[str, bytes]]) -> list[Row]:
         """Return the row for each pair of a name and a key."""
+
+    @abstractmethod
+    async def versions(self, keys: Sequence[tuple[str, bytes]]) -> list[int]:
+        """Return the version for each pair of a name and a key."""
 
     @abstractmethod
     async def commit(self, units: Sequence[Sequence[Write]]) -> set[int]:
@@ -64,6 +78,20 @@ class Database(ABC):
         least = b"" if after is None else after + b"\0"
         statement = "SELECT key FROM rpcnet_values WHERE name = ? AND key >= ? ORDER BY key LIMIT ?"
         return [key for (key,) in await self.execute(statement, name, least, limit)]
+
+    # --- alarms
+
+    async def first_alarms(self, names: Sequence[str]) -> dict[tuple[str, AlarmQueue], int]:
+        """Return the earliest time in each queue of some names, with one query. Empty queues are left out."""
+        queues = [(name, queue) for name in names for queue in AlarmQueue]
+        searches = [_FIRST_ALARM.format(*queue.value) for _, queue in queues]
+        [times] = await self.execute(f"SELECT {', '.join(searches)}", *[name for name, _ in queues])
+        return {queue: time for queue, time in zip(queues, times, strict=True) if time is not None}
+
+    async def claim(self, name: str, queue: AlarmQueue, now: int, limit: int) -> list[tuple[bytes, int]]:
+        """Give the first due rows of a queue a time for their next attempt. Return each key, and its alarm's time."""
+        statement = _CLAIM.format(self.among_claimed.format(_DUE_KEYS.format(*queue.value)))
+        return await self.execute(statement, now, name, name, now, limit)
 
     # --- schemas
 

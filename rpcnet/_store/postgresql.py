@@ -31,7 +31,7 @@ from psycopg.pq.abc import PGresult
 from rpcnet._util.hidden import Hidden, hides_variables
 
 from .database import FORMAT, LOCK_TIMEOUT, Database
-from .rows import ABSENT, Row, StoreError, Write
+from .rows import ABSENT, NO_VERSION, Row, StoreError, Write
 
 _CONNECT_TIMEOUT = 5
 _CREATION_LOCK = 0x7270636E6574
@@ -55,7 +55,7 @@ statement be planned once, and make it use the index even if the table was small
 _UPDATE = """UPDATE rpcnet_values SET
     version = versions[i], schema = schemas[i], value = encoded[i],
     alarm_at = alarms_at[i], alarm_fired = alarms_fired[i],
-    alarm_due = CASE WHEN alarm_at = alarms_at[i] THEN alarm_due ELSE alarms_at[i] END,
+    alarm_retry = CASE WHEN alarm_at = alarms_at[i] THEN alarm_retry END,
     alarm_attempts = CASE WHEN alarm_at = alarms_at[i] THEN alarm_attempts ELSE 0 END
     WHERE name = names[i] AND key = keys[i] AND version = expected[i]"""
 _TABLES = f"""
@@ -67,10 +67,12 @@ _TABLES = f"""
     );
     CREATE TABLE IF NOT EXISTS rpcnet_values (
         name text COLLATE "C" NOT NULL, key bytea NOT NULL, version bigint NOT NULL, schema integer NOT NULL,
-        alarm_at bigint, alarm_fired bigint, alarm_due bigint, alarm_attempts integer NOT NULL, value bytea NOT NULL,
+        alarm_at bigint, alarm_fired bigint, alarm_retry bigint, alarm_attempts integer NOT NULL, value bytea NOT NULL,
         PRIMARY KEY (name, key)
     ) WITH (fillfactor = 80);
-    CREATE INDEX IF NOT EXISTS rpcnet_alarms ON rpcnet_values (name, alarm_due) WHERE alarm_due IS NOT NULL;
+    CREATE INDEX IF NOT EXISTS rpcnet_alarms ON rpcnet_values (name, alarm_at)
+        WHERE alarm_retry IS NULL AND alarm_at IS NOT NULL;
+    CREATE INDEX IF NOT EXISTS rpcnet_retries ON rpcnet_values (name, alarm_retry) WHERE alarm_retry IS NOT NULL;
     CREATE TABLE IF NOT EXISTS rpcnet_tokens (token bigint PRIMARY KEY, written_at bigint NOT NULL);
     CREATE OR REPLACE FUNCTION rpcnet_commit_1(
         units bigint[], alone boolean[], names text[], keys bytea[], expected bigint[], versions bigint[],
@@ -115,9 +117,11 @@ _TABLES = f"""
 """  # noqa: S608 - constants
 _COMMIT = "SELECT unnest(rpcnet_commit_1($1, $2, $3, $4, $5, $6, $7, $8, $9, $10))"
 # With `LIMIT`, each key is looked up by itself, even if the plan was made while the table was small.
-_READ = """SELECT position, version, schema, value, alarm_at, alarm_fired
+_LOOKUP = """SELECT position, {}
     FROM unnest($1::text[], $2::bytea[]) WITH ORDINALITY AS wanted (name, key, position),
     LATERAL (SELECT * FROM rpcnet_values WHERE name = wanted.name AND key = wanted.key LIMIT 1) AS found"""
+_READ = _LOOKUP.format("version, schema, value, alarm_at, alarm_fired")
+_VERSIONS = _LOOKUP.format("version")
 _OIDS = {bool: 16, bytes: 17, int: 20, str: 25}
 """PostgreSQL's numbers for ``boolean``, ``bytea``, ``bigint`` and ``text``."""
 _COMMIT_TYPES = (int, bool, str, bytes, int, int, int, int, int, bytes)
@@ -169,6 +173,8 @@ def _connect(url: Hidden[str]) -> psycopg.Connection[Any]:
 class PostgreSQL(Database):
     """A connection to a server, which is opened at its first request."""
 
+    among_claimed = "key = ANY (ARRAY({} FOR UPDATE SKIP LOCKED))"
+
     def __init__(self, url: Hidden[str]) -> None:
         self._url = url
         self._session: _Session | None = None
@@ -198,6 +204,13 @@ class PostgreSQL(Database):
         for position, *fields in await (await self._open()).query_arrays(_READ, (str, bytes), keys):
             rows[position - 1] = Row(*fields)
         return rows
+
+    async def versions(self, keys: Sequence[tuple[str, bytes]]) -> list[int]:
+        """Return the version for each pair of a name and a key."""
+        versions = [NO_VERSION] * len(keys)
+        for position, version in await (await self._open()).query_arrays(_VERSIONS, (str, bytes), keys):
+            versions[position - 1] = version
+        return versions
 
     async def commit(self, units: Sequence[Sequence[Write]]) -> set[int]:
         """Apply writes in one transaction, and return the indexes of the units that were refused."""

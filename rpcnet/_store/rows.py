@@ -6,12 +6,27 @@ backup is restored, and a stale writer could then overwrite newer data.
 
 from __future__ import annotations
 
+import enum
+
 import msgspec
 
 NO_VERSION = 0
 """The version of a row that does not exist."""
 UNEXAMINED = 0
 """The alarm's time in a row whose writer has no alarm. It is long past, so a node with an alarm looks at the row."""
+POLL_INTERVAL = 0.25
+"""Seconds after which a node asks the store again when the next alarm is due."""
+
+
+class AlarmQueue(enum.Enum):
+    """The rows that wait for an alarm. Each value has the column with their time, and their condition."""
+
+    DUE = ("alarm_at", "alarm_retry IS NULL AND alarm_at > 0")
+    """No node has claimed the alarm yet."""
+    RETRIED = ("alarm_retry", "alarm_retry IS NOT NULL")
+    """The alarm has been claimed, but not committed."""
+    UNEXAMINED = ("alarm_at", "alarm_retry IS NULL AND alarm_at = 0")
+    """A node without the alarm has written the row, so its time is unknown."""
 
 
 class StoreError(Exception):

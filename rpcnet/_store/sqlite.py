@@ -34,20 +34,21 @@ _TABLES = (
     # The value comes last, so that the other columns of a large row can be read without it.
     """CREATE TABLE rpcnet_values (
         name TEXT NOT NULL, key BLOB NOT NULL, version INTEGER NOT NULL, schema INTEGER NOT NULL,
-        alarm_at INTEGER, alarm_fired INTEGER, alarm_due INTEGER, alarm_attempts INTEGER NOT NULL, value BLOB NOT NULL,
-        PRIMARY KEY (name, key)
+        alarm_at INTEGER, alarm_fired INTEGER, alarm_retry INTEGER, alarm_attempts INTEGER NOT NULL,
+        value BLOB NOT NULL, PRIMARY KEY (name, key)
     ) STRICT""",
-    "CREATE INDEX rpcnet_alarms ON rpcnet_values (name, alarm_due) WHERE alarm_due IS NOT NULL",
+    "CREATE INDEX rpcnet_alarms ON rpcnet_values (name, alarm_at) WHERE alarm_retry IS NULL AND alarm_at IS NOT NULL",
+    "CREATE INDEX rpcnet_retries ON rpcnet_values (name, alarm_retry) WHERE alarm_retry IS NOT NULL",
     "CREATE TABLE rpcnet_tokens (token INTEGER PRIMARY KEY, written_at INTEGER NOT NULL) STRICT",
 )
 _READ = "SELECT version, schema, value, alarm_at, alarm_fired FROM rpcnet_values WHERE name = ? AND key = ?"
 _VERSION = "SELECT version FROM rpcnet_values WHERE name = ? AND key = ?"
 _DELETE = "DELETE FROM rpcnet_values WHERE name = ? AND key = ? AND version = ?"
-_INSERT = "INSERT INTO rpcnet_values VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?5, 0, ?7) ON CONFLICT DO NOTHING"
+_INSERT = "INSERT INTO rpcnet_values VALUES (?1, ?2, ?3, ?4, ?5, ?6, NULL, 0, ?7) ON CONFLICT DO NOTHING"
 # An alarm whose time stays the same keeps its backoff.
 _UPDATE = """UPDATE rpcnet_values SET
         version = ?3, schema = ?4, alarm_at = ?5, alarm_fired = ?6, value = ?7,
-        alarm_due = CASE WHEN alarm_at IS ?5 THEN alarm_due ELSE ?5 END,
+        alarm_retry = CASE WHEN alarm_at IS ?5 THEN alarm_retry END,
         alarm_attempts = CASE WHEN alarm_at IS ?5 THEN alarm_attempts ELSE 0 END
     WHERE name = ?1 AND key = ?2 AND version = ?8"""
 
@@ -59,6 +60,8 @@ class SQLite(Database):
         path: the absolute path; None for a database in memory, which a simulation uses without a thread.
         may_create: whether a missing file is created. A node only does that at its start.
     """
+
+    among_claimed = "key IN ({})"
 
     def __init__(self, path: str | None, *, may_create: bool) -> None:
         self._path = path
@@ -79,6 +82,10 @@ class SQLite(Database):
     async def read(self, keys: Sequence[tuple[str, bytes]]) -> list[Row]:
         """Return the row for each pair of a name and a key."""
         return await self._run(lambda file: file.read(keys))
+
+    async def versions(self, keys: Sequence[tuple[str, bytes]]) -> list[int]:
+        """Return the version for each pair of a name and a key."""
+        return await self._run(lambda file: [file.version(*key) for key in keys])
 
     async def commit(self, units: Sequence[Sequence[Write]]) -> set[int]:
         """Apply writes in one transaction, and return the indexes of the units that were refused."""
@@ -207,10 +214,12 @@ class _File:
                 refused.add(index)
         return refused
 
+    def version(self, name: str, key: bytes) -> int:
+        rows = self.connection.execute(_VERSION, (name, key)).fetchall()
+        return rows[0][0] if rows else NO_VERSION
+
     def _has_version(self, write: Write) -> bool:
-        rows = self.connection.execute(_VERSION, (write.name, write.key)).fetchall()
-        version: int = rows[0][0] if rows else NO_VERSION
-        return version == write.expected
+        return self.version(write.name, write.key) == write.expected
 
     def _apply(self, write: Write) -> bool:
         """Apply one write, and return whether its row had the expected version."""

@@ -23,3 +23,9 @@ class StoreStatistics(ByFields):
     """Writes and confirmations that the store has refused, because another process had changed the row."""
     failures: int = 0
     """Requests to the store that have failed or timed out."""
+    alarms: int = 0
+    """Alarms that have run, and whose changes were committed."""
+    alarm_delay_seconds: float = 0.0
+    """The total time by which these alarms have begun late."""
+    failed_alarms: int = 0
+    """Attempts to run an alarm that have raised an error, or were cancelled."""

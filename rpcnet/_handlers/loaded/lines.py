@@ -64,13 +64,16 @@ _NO_METHOD = -1
 
 
 class Keeper(Protocol):
-    """The node, as the lines see it. Neither method waits, or calls the lines."""
+    """The node, as the lines see it. No method waits, or calls the lines."""
 
     def claim(self, key: Key, claim: int) -> None:
         """Ask for a key. The node answers with ``Admit`` and the number of the claim."""
 
     def release(self, key: Key) -> None:
         """Give a key back, or withdraw a claim."""
+
+    def note_alarm(self) -> None:
+        """Tell the node that a stored value has got an alarm which is due soon."""
 
 
 class Owner(Protocol):

@@ -644,7 +644,8 @@ class LoadedValues:
             caches[loader] = self._add_exclusive(name, loader, service, definition)
         if caches:
             self._by_object[id(service)] = caches
-        if hasattr(type(service), HAS_STORED):
+        has_alarm = any(method.schedule and method.schedule.alarm for method in definition.periodic.values())
+        if has_alarm or hasattr(type(service), HAS_STORED):
             self._add_stored(service, definition)
         return definition.asyncio and any(loader.is_async for loader in caches)
 
@@ -660,7 +661,7 @@ class LoadedValues:
         from rpcnet._handlers.stored.tables import StoredValues  # noqa: PLC0415 - most programs have no stored values
 
         stored = self.stored or StoredValues(self)
-        for table in stored.add(service, definition.name):
+        for table in stored.add(service, definition):
             self.stored = stored
             self.threads.services_with_lines.add(definition.name)
             self.lines[STORED_PREFIX + table.name] = table.lines

@@ -31,7 +31,7 @@ class Pending[T]:
         self.is_done = False
         self.error: BaseException | None = None
         self._event: trio.Event | None = None
-        self._futures: list[Any] = []
+        self._futures: dict[Any, None] = {}
 
     def succeed(self, result: T) -> None:
         """Store the result, and wake the tasks that wait."""
@@ -58,8 +58,11 @@ class Pending[T]:
             return
         if in_asyncio_task():
             future = sys.modules["asyncio"].get_running_loop().create_future()
-            self._futures.append(future)
-            await future
+            self._futures[future] = None
+            try:
+                await future
+            finally:
+                self._futures.pop(future, None)
         else:
             if self._event is None:
                 self._event = trio.Event()

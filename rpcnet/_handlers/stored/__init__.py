@@ -9,6 +9,8 @@ of keys (``loaded/lines.py``) only prevent conflicts, so safety depends on no cl
 ``transactions.py`` one block, from the line of its key to its commit
 ``commits.py``      the group commit, and the rows that a process remembers
 ``reads.py``        the reads
+``alarms.py``       the run of an alarm
+``watchers.py``     ``watch``
 ``encoding.py``     turns a value into the bytes of a row and back
 ``round_trip.py``   checks that a value is read back as it was written
 ``schemas.py``      the versions of a value's class, and what a node does with the rows of each

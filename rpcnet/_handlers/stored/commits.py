@@ -19,7 +19,7 @@ The rules of this file:
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 
 import msgspec
@@ -74,9 +74,16 @@ class Change(msgspec.Struct, eq=False):
 
 
 class Commits:
-    """The commits of one process."""
+    """The commits of one process. ``on_written`` takes the name, the key and the row of each committed write."""
 
-    def __init__(self, connection: Connection, counters: StoreCounters, rng: Random) -> None:
+    def __init__(
+        self,
+        connection: Connection,
+        counters: StoreCounters,
+        rng: Random,
+        on_written: Callable[[str, bytes, Row], None],
+    ) -> None:
+        self._on_written = on_written
         self._connection = connection
         self._counters = counters
         self._rng = rng
@@ -170,6 +177,9 @@ class Commits:
                 self._settle(unit, Conflict())
             else:
                 self._settle(unit, None)
+        for write in applied:
+            if write.row is not None:
+                self._on_written(write.name, write.key, write.row)
 
     def _count(self, applied: list[Write], seconds: float) -> None:
         counters = self._counters

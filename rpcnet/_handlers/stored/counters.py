@@ -27,6 +27,9 @@ class StoreCounters:
     rows_read: int = 0
     conflicts: int = 0
     failures: int = 0
+    alarms: int = 0
+    alarm_delay_seconds: float = 0.0
+    failed_alarms: int = 0
     _logged_at: dict[str, float] = attrs.field(factory=dict)
 
     def statistics(self) -> StoreStatistics:
@@ -42,6 +45,15 @@ class StoreCounters:
         """Count a request that has failed. ``label`` names the first of its keys."""
         self.failures += 1
         self._warn("the store %s has failed, first for %s: %s", store, label, error)
+
+    def note_alarm(self, delay: float) -> None:
+        """Count an alarm that was committed, and has begun some seconds late. Any thread may call this."""
+        self.alarms += 1
+        self.alarm_delay_seconds += delay
+
+    def note_failed_alarm(self) -> None:
+        """Count an attempt to run an alarm that has failed. Any thread may call this."""
+        self.failed_alarms += 1
 
     def _warn(self, message: str, *arguments: object) -> None:
         now = trio.current_time()

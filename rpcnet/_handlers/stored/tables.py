@@ -15,10 +15,13 @@ from rpcnet._handlers.loaded.lines import KeyLines, Owner, current_task
 from rpcnet._handlers.loaded.nesting import enclosing_block
 from rpcnet._handlers.loaded.pending import shielded
 from rpcnet._net.environment import current_environment
+from rpcnet._services.alarms import time_function_of
+from rpcnet._services.decorators import awaitable
+from rpcnet._services.definitions import Kind, MethodDefinition, ServiceDefinition
 from rpcnet._services.keys import key_text
 from rpcnet._services.stored import Declaration, declarations_of, served_tables
 from rpcnet._store.connections import Store, unusable
-from rpcnet._store.rows import NO_VERSION, Row, StoreError
+from rpcnet._store.rows import NO_VERSION, POLL_INTERVAL, UNEXAMINED, Row, StoreError
 from rpcnet._store.statistics import StoreStatistics
 from rpcnet._types.levels import show
 from rpcnet._util.concurrency.threads import check_thread, in_event_loop, run_from_thread
@@ -26,11 +29,13 @@ from rpcnet._util.context import own_node
 from rpcnet._util.hidden import Hidden
 from rpcnet.errors import ConfigError, DataLoss, InvalidArgument
 
+from .alarms import Alarm
 from .commits import Commits
 from .counters import StoreCounters
 from .encoding import RowCodec
 from .reads import Reads
 from .transactions import StoredKey, Transaction
+from .watchers import Watcher, Watchers
 
 MAX_KEY_BYTES = 1024
 """The size limit of a key as UTF-8. An index of PostgreSQL cannot take much more than twice that."""
@@ -51,6 +56,8 @@ class StoredTable:
     # `StoredValues.running` sets these.
     commits: Commits
     reads: Reads
+    watchers: Watchers
+    alarm: Alarm | None = None
 
     def __init__(self, declaration: Declaration, service: object, lines: KeyLines) -> None:
         self.name = declaration.name
@@ -92,6 +99,10 @@ class StoredTable:
             schemas.learn(await self.reads.query(lambda database: database.schemas(self.name), key))
         return row
 
+    def alarm_time(self, value: object, key: StoredKey) -> int | None:
+        """Return the time of a value's alarm for its row. Without an alarm here, that is left to a node with one."""
+        return UNEXAMINED if self.alarm is None else self.alarm.time_of(value, key)
+
     def wait_in_thread[T](self, function: Callable[[], Awaitable[T]]) -> T:
         """Run a request to the store for a plain handler. Cancellation does not interrupt it."""
         return run_from_thread(partial(shielded, function), self.lines.owner.token)
@@ -108,12 +119,21 @@ class StoredTable:
         block = enclosing_block(self.lines.owner, runner)
         return block.part_for(key) if isinstance(block, Transaction) else None
 
+    def _check_readable(self, key: StoredKey) -> None:
+        """Raise an error if the current code may not read the committed value of a key."""
+        self.lines.check_not_refused(key)
+        if self._own_part(key) is not None:
+            raise RuntimeError(f"{key}: get() and watch() would not show the changes of this block; use its own value")
+
+    def watch(self, key: object) -> Watcher:
+        """Return an iterator over the committed values of a key."""
+        checked = self.checked(key)
+        return Watcher(checked, self.watchers, partial(self._check_readable, checked))
+
     def get(self, key: object) -> Any:
         """Return the value of a key or None; in an event loop, an awaitable for it."""
         checked = self.checked(key)
-        self.lines.check_not_refused(checked)
-        if self._own_part(checked) is not None:
-            raise RuntimeError(f"{checked}: get() would not show the changes of this block; use the block's own value")
+        self._check_readable(checked)
         if in_event_loop():
             return self._get_in_task(checked)
         return self._value_in(self.wait_in_thread(partial(self.read, checked)), checked)
@@ -150,8 +170,8 @@ class StoredTable:
         self.lines.check_not_refused(self.lines.name)
         return await self.reads.query(lambda database: database.keys(self.name, after, _KEYS_PER_PAGE), self.lines.name)
 
-    def key_from(self, encoded: bytes) -> object:
-        """Return a stored key in its annotated type.
+    def key_from(self, encoded: bytes) -> StoredKey:
+        """Return a key that the store has in all its forms.
 
         Raises:
             DataLoss: the annotation has changed since the key was stored.
@@ -160,7 +180,7 @@ class StoredTable:
         typed = self._typed(text)
         if typed is None:
             raise DataLoss(f"{self.lines.label(text)} is stored, but its key is not {show(self._declaration.key_type)}")
-        return typed
+        return StoredKey(self, typed, text, encoded)
 
 
 class _Done:
@@ -188,7 +208,7 @@ class _Keys:
         if not self._page:
             raise end
         self._last = self._page.popleft()
-        return self._table.key_from(self._last)
+        return self._table.key_from(self._last).typed
 
     def __iter__(self) -> Self:
         if in_event_loop():
@@ -222,15 +242,15 @@ class StoredValues:
         """The tables of each service object, by the ``id()`` of that object."""
         self._counters = StoreCounters()
 
-    def add(self, service: object, service_name: str) -> list[StoredTable]:
+    def add(self, service: object, definition: ServiceDefinition) -> list[StoredTable]:
         """Create the tables of a service object, and return them.
 
         Raises:
-            ConfigError: two methods have the same stored name.
+            ConfigError: two methods have the same stored name, or an alarm does not have a name of its own.
         """
         tables = {}
         for method, declaration in declarations_of(type(service)).items():
-            lines = KeyLines(f"{service_name}.{method}", self._owner, max_items=_MAX_OPEN_KEYS)
+            lines = KeyLines(f"{definition.name}.{method}", self._owner, max_items=_MAX_OPEN_KEYS)
             if (other := self.tables.get(declaration.name)) is not None:
                 raise ConfigError(
                     f"{other.lines.name} and {lines.name} both have the stored name {declaration.name!r}, so they "
@@ -238,7 +258,37 @@ class StoredValues:
                 )
             tables[declaration.name] = self.tables[declaration.name] = StoredTable(declaration, service, lines)
         self._by_object[id(service)] = tables
+        for own_method in definition.periodic.values():
+            if own_method.schedule is not None and own_method.schedule.alarm is not None:
+                self._add_alarm(service, own_method, tables.get(own_method.schedule.alarm))
         return list(tables.values())
+
+    def _add_alarm(self, service: object, method: MethodDefinition, table: StoredTable | None) -> None:
+        name = method.full_name
+        if table is None:
+            raise ConfigError(f"{name}: its alarm is for a method with @stored that this service does not have")
+        if table.alarm is not None:
+            raise ConfigError(
+                f"{table.alarm.name} and {name} are both alarms of {table.lines.name}, which can have one. Let `at` "
+                "return the earlier of their times, and let one method do whatever is due"
+            )
+        bound = awaitable(getattr(service, method.name), asyncio=method.kind is Kind.ASYNCIO)
+        table.alarm = Alarm(name, time_function_of(type(service), method.name), bound, table.key_from, self._counters)
+
+    def handler_of_alarm(self, name: str, kind: Kind) -> Callable[[bytes], Any]:
+        """Return the function that the node calls with a key, for the alarm of a stored name."""
+        alarm: Any = self.tables[name].alarm
+        handler: Callable[[bytes], Any] = alarm.run_in_thread if kind is Kind.THREAD else alarm.run_in_task
+        return handler
+
+    def _on_written(self, name: str, key: bytes, row: Row) -> None:
+        """Wake the watchers of a committed row. Tell the node of an alarm that is due before it looks again."""
+        table = self.tables[name]
+        table.watchers.note_commit(name, key)
+        if table.alarm is not None and row.alarm_at is not None:
+            seconds = row.alarm_at / 1e6 - table.alarm.wall_clock()
+            if seconds < POLL_INTERVAL:
+                table.lines.keeper.note_alarm()
 
     def names_of(self, service: object) -> list[str]:
         """Return the stored names of a service object."""
@@ -259,6 +309,10 @@ class StoredValues:
         Raises:
             ConfigError: the store cannot be used, or has values that this version of a class cannot read.
         """
+        environment = current_environment()
+        for table in self.tables.values():
+            if table.alarm is not None:
+                table.alarm.use_clock(environment.wall_clock)
         await self._store.prepare()
         for_reads = self._store.connect()
         try:
@@ -270,12 +324,14 @@ class StoredValues:
                 raise unusable(for_reads, error) from None
             raise
         reads = Reads(for_reads, self._counters)
-        commits = Commits(self._store.connect(), self._counters, current_environment().rng())
+        commits = Commits(self._store.connect(), self._counters, environment.rng(), self._on_written)
+        watchers = Watchers(reads)
         for table in self.tables.values():
             table.reads = reads
             table.commits = commits
+            table.watchers = watchers
         scope = trio.CancelScope()
-        self._owner.start_task(partial(_run_both, scope, reads, commits), "rpcnet store")
+        self._owner.start_task(partial(_run_all, scope, [reads.run, commits.run, watchers.run]), "rpcnet store")
         node = own_node.get()
         for identity, tables in self._by_object.items():
             served_tables.setdefault(identity, {})[node] = tables
@@ -289,8 +345,8 @@ class StoredValues:
                     del served_tables[identity]
 
 
-async def _run_both(scope: trio.CancelScope, reads: Reads, commits: Commits) -> None:
+async def _run_all(scope: trio.CancelScope, functions: Sequence[Callable[[], Awaitable[None]]]) -> None:
     with scope:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(reads.run, name="rpcnet reads")
-            nursery.start_soon(commits.run, name="rpcnet commits")
+            for function in functions:
+                nursery.start_soon(function)

@@ -54,6 +54,9 @@ class Table(Protocol):
     async def read(self, key: StoredKey) -> Row:
         """Read a row from the store."""
 
+    def alarm_time(self, value: object, key: StoredKey) -> int | None:
+        """Return the time of a value's alarm for its row."""
+
 
 class StoredKey:
     """A key that has been checked. As a string, it is the label for messages."""
@@ -74,9 +77,23 @@ class StoredKey:
 class _Part:
     """What a block does with one of its keys."""
 
-    __slots__ = ("base", "basis", "block", "copy", "is_deleted", "is_fresh", "key", "next_copy", "state", "written")
+    __slots__ = (
+        "alarm_fired",
+        "base",
+        "basis",
+        "block",
+        "copy",
+        "is_deleted",
+        "is_fresh",
+        "key",
+        "next_copy",
+        "state",
+        "written",
+    )
     state: KeyState
     copy: Copy
+    alarm_fired: int | None
+    """The latest time for which the key's alarm has run, including a run in this block."""
 
     def __init__(self, key: StoredKey) -> None:
         self.key = key
@@ -129,6 +146,7 @@ class _Part:
         """Make the block's own copy of the value."""
         table = self.key.table
         base: Any = self.base
+        self.alarm_fired = base.alarm_fired
         spare = None if self.basis is None else self.basis.copy
         if self.basis is not None and spare is not None:
             self.copy = spare
@@ -151,8 +169,13 @@ class _Part:
             return
         before = base.value if base.schema == self.copy.schema else b""
         value, self.next_copy = self.key.table.codec.encode(self.copy, before, self.key)
-        if must_write or value != before:
-            self.written = Row(NO_VERSION, self.copy.schema, value, UNEXAMINED, base.alarm_fired)
+        alarm_at = self.key.table.alarm_time(self.copy.value, self.key)
+        if alarm_at == self.alarm_fired:
+            alarm_at = None
+        # A node without the alarm leaves the time of an unchanged value alone.
+        has_new_alarm = alarm_at not in (UNEXAMINED, base.alarm_at) or self.alarm_fired != base.alarm_fired
+        if must_write or value != before or has_new_alarm:
+            self.written = Row(NO_VERSION, self.copy.schema, value, alarm_at, self.alarm_fired)
 
     def new_change(self, outcome: Pending[None]) -> Change:
         """Return a change that confirms the version on which the block has begun."""
@@ -186,9 +209,11 @@ class Transaction:
     Args:
         keys: the keys, in the application's order.
         only_deletes: whether the block removes its rows without reading their values.
+        creates: whether a key without a row gets its first value. Otherwise entering returns an empty list for it.
     """
 
-    def __init__(self, keys: Sequence[StoredKey], *, only_deletes: bool = False) -> None:
+    def __init__(self, keys: Sequence[StoredKey], *, only_deletes: bool = False, creates: bool = True) -> None:
+        self._creates = creates
         self._owner = keys[0].table.lines.owner
         self._only_deletes = only_deletes
         self._position: Position | None = None
@@ -265,7 +290,8 @@ class Transaction:
                 await part.basis.outcome.wait()
 
     def _decode(self) -> list[Any]:
-        if self._only_deletes:
+        is_absent = self._parts[0].base is ABSENT
+        if self._only_deletes or (is_absent and not self._creates):
             for part in self._parts:
                 part.is_deleted = True
             return []

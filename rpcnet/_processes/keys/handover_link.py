@@ -4,6 +4,7 @@ Both directions use ``Message.HANDOVER``. Its argument begins with the name unde
 
     to the node              [method, key, number]    claim a key
                              [method, key, None]      release a key
+                             [method, None, None]     an alarm is due soon
     to the worker process    [method, order]          see ``_core/handover/messages.py``
 """
 
@@ -76,3 +77,7 @@ class _KeeperInNode:
     def release(self, key: Key) -> None:
         """Give a key back, or withdraw a claim."""
         self._socket.tell(Message.HANDOVER, (self._method, key, None))
+
+    def note_alarm(self) -> None:
+        """Tell the node that an alarm is due soon."""
+        self._socket.tell(Message.HANDOVER, (self._method, None, None))
