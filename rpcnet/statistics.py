@@ -22,7 +22,7 @@ from ._net.pump import PumpStatistics
 from ._net.quic.endpoint import EndpointStatistics
 from ._net.security.sealing import SealingStatistics
 from ._services.loaded import LoadedStatistics
-from ._util.late_imports import late_types
+from ._util.late_imports import import_late, late_types  # noqa: F401 - the late type evaluates `import_late`
 from .processes import ProcessStatistics
 
 if TYPE_CHECKING:
