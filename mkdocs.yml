@@ -26,6 +26,8 @@ nav:
       - workers.md
       - streaming.md
       - state.md
+      - loaded-values.md
+      - periodic.md
       - testing.md
   - Call services:
       - calls.md
@@ -58,6 +60,7 @@ nav:
       - performance.md
       - Services and calls:
           - reference/types.md
+      - reference/store.md
           - reference/testing.md
           - reference/gateway-json.md
           - protocol.md

@@ -1,4 +1,4 @@
-"""The program at the top of docs/state.md, as it is written, on two nodes with two worker processes each."""
+"""The program at the top of docs/loaded-values.md, as it is written, on two nodes with two worker processes each."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ import rpcnet
 import rpcnet.ext.sync
 from _stepping import PATIENCE
 
-PAGE = Path(__file__).parents[2] / "docs" / "state.md"
+PAGE = Path(__file__).parents[2] / "docs" / "loaded-values.md"
 PARTS = """
 import contextlib, os, pathlib, rpcnet
 
