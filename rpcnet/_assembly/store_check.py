@@ -7,8 +7,8 @@ for that token.
 The rules of this file:
 
 * A node that has to join its cluster compares its store before it announces its services, and does not start if the
-  stores differ. So a wrong setting only concerns that start.
-* A node only compares its store with peers that announce services. If it meets such a peer later, and the stores
+  stores differ. So a wrong setting only concerns that start. If no peer announces services, it asks those that join.
+* After its start, a node only compares its store with peers that announce services. If the stores
   differ, it refuses the blocks of their common names for as long as that peer serves them. The peer does the same.
 """
 
@@ -93,7 +93,10 @@ class StoreCheck:
     def _peers(self, *, answer: bool | None) -> list[NodeInfo]:
         """Return the peers that serve one of this node's names, and have given an answer; None for no answer yet."""
         others = [node for node in self._snapshot().nodes if node.is_usable and node.id != self._own_id]
-        serving = [node for node in others if node.services and self._common_names(node)]
+        sharing = [node for node in others if self._common_names(node)]
+        serving = [node for node in sharing if node.services]
+        if not serving and not self._may_follow.is_set():  # The whole cluster starts at the same time.
+            serving = sharing
         return [node for node in serving if self._has_same_store.get((node.id, node.boot_id)) is answer]
 
     async def _compare(self, peers: Sequence[NodeInfo], is_enough: Callable[[], bool]) -> None:

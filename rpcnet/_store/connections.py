@@ -15,7 +15,7 @@ from typing import Protocol
 
 import trio
 
-from rpcnet._net.environment import current_environment
+from rpcnet._net.environment import current_environment, environment_of_run
 from rpcnet._util.hidden import Hidden
 from rpcnet.errors import ConfigError
 
@@ -99,7 +99,10 @@ class Store:
     def __init__(self, setting: Hidden[str] | None, directory: str, user: str) -> None:
         self._connect: Callable[..., Connection]
         # A simulation has stores of its own, one for each setting.
-        if (simulated := getattr(current_environment(), "stores", None)) is not None:
+        simulated = getattr(current_environment(), "stores", None)
+        if simulated is None:  # The application may have installed an environment of its own in a simulation.
+            simulated = getattr(environment_of_run(), "stores", None)
+        if simulated is not None:
             self._connect = lambda may_create: simulated.connect(setting)  # noqa: ARG005 - it always exists
             return
         if setting is None:

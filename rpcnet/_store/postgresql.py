@@ -33,7 +33,8 @@ from rpcnet._util.hidden import Hidden, hides_variables
 from .database import FORMAT, LOCK_TIMEOUT, Database
 from .rows import ABSENT, NO_VERSION, Row, StoreError, Write
 
-_CONNECT_TIMEOUT = 5
+_DEFAULTS = {"connect_timeout": 5, "fallback_application_name": "rpcnet", "target_session_attrs": "read-write"}
+"""A standby would answer reads and confirmations with stale rows."""
 _CREATION_LOCK = 0x7270636E6574
 """The number of the advisory lock under which the tables are created: "rpcnet" in ASCII."""
 _SESSION = f"""
@@ -84,7 +85,7 @@ _TABLES = f"""
         i integer;
     BEGIN
         FOR i IN 1 .. cardinality(units) LOOP
-            IF versions[i] IS NULL THEN
+            IF versions[i] IS NULL AND alone[i] THEN
                 PERFORM WHERE expected[i] = coalesce(
                     (SELECT version FROM rpcnet_values WHERE name = names[i] AND key = keys[i]), 0
                 );
@@ -103,7 +104,7 @@ _TABLES = f"""
             END IF;
         END LOOP;
         FOREACH i IN ARRAY locked LOOP
-            IF units[i] = ANY (refused) THEN
+            IF units[i] = ANY (refused) OR versions[i] IS NULL THEN
                 DELETE FROM rpcnet_values WHERE name = names[i] AND key = keys[i] AND version = 0;
             ELSIF versions[i] = 0 THEN
                 DELETE FROM rpcnet_values WHERE name = names[i] AND key = keys[i];
@@ -130,7 +131,7 @@ _BIGINT = struct.Struct("!iq")
 _ARRAY_HEAD = struct.Struct("!iiIii")
 
 
-def _store_error(error: psycopg.Error) -> StoreError:
+def _store_error(error: Exception) -> StoreError:
     """Return an error with the first line of psycopg's message. Further lines may quote a row."""
     return StoreError(str(error).partition("\n")[0] or type(error).__name__)
 
@@ -140,11 +141,12 @@ def _settings_in(url: Hidden[str]) -> dict[str, Any]:
     """Return the settings in a URL, with rpcnet's defaults."""
     # libpq would read the rest of a password with one of these characters as the host, and quote it in its errors.
     credentials, _, _ = url.reveal().partition("://")[2].partition("?")[0].rpartition("@")
-    is_ambiguous = "@" in credentials or "/" in credentials
+    after_question_mark = url.reveal().partition("?")[2]
+    is_ambiguous = "@" in credentials or "/" in credentials or "@" in after_question_mark
     with suppress(psycopg.Error):
         settings = conninfo_to_dict(url.reveal())
         if not is_ambiguous and all(port.isdigit() for port in str(settings.get("port", 0)).split(",") if port):
-            return {"connect_timeout": _CONNECT_TIMEOUT, "fallback_application_name": "rpcnet", **settings}
+            return {**_DEFAULTS, **settings, "client_encoding": "utf8"}
     raise StoreError(
         "the URL is not valid. It has the form postgresql://user:password@host:port/database, in which special "
         "characters are percent-encoded, such as @ as %40 and / as %2F"
@@ -164,8 +166,8 @@ def name_in_messages(url: Hidden[str]) -> str:
 @hides_variables
 def _connect(url: Hidden[str]) -> psycopg.Connection[Any]:
     try:
-        return psycopg.connect(**_settings_in(url), autocommit=True, client_encoding="utf8")
-    except psycopg.Error as error:
+        return psycopg.connect(**_settings_in(url), autocommit=True)
+    except (psycopg.Error, OSError) as error:
         failure = _store_error(error)
     raise failure  # Outside of the `except`, because psycopg's error refers to the settings.
 
@@ -182,8 +184,15 @@ class PostgreSQL(Database):
     async def _open(self) -> _Session:
         if self._session is None:
             limiter = trio.CapacityLimiter(1)  # The application may have filled the default limiter.
-            connection = await trio.to_thread.run_sync(_connect, self._url, abandon_on_cancel=True, limiter=limiter)
-            self._session = _Session(connection)
+            try:
+                connection = await trio.to_thread.run_sync(_connect, self._url, abandon_on_cancel=True, limiter=limiter)
+            except RuntimeError as error:  # The operating system has refused another thread.
+                raise _store_error(error) from None
+            try:
+                self._session = _Session(connection)
+            except OSError as error:  # The process has no descriptor left.
+                connection.close()
+                raise _store_error(error) from None
             await self._session.run_script(_SESSION)
         return self._session
 

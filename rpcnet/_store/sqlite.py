@@ -118,7 +118,9 @@ class SQLite(Database):
                     raise StoreError("the connection is closed")
                 if self._file is None:
                     self._file = _File(self._path, may_create=self._may_create)
-                return request(self._file)
+                result = request(self._file)
+                self._file.check_path()
+                return result
         except (sqlite3.Error, OSError) as error:
             raise StoreError(str(error)) from None
         finally:
@@ -148,6 +150,8 @@ class _File:
         uri = ":memory:" if path is None else f"{Path(path).as_uri()}?mode={'rwc' if may_create else 'rw'}"
         self.connection = sqlite3.connect(uri, timeout=LOCK_TIMEOUT, autocommit=True, check_same_thread=False, uri=True)
         try:
+            self._path = path
+            self._inode = None if path is None else Path(path).stat().st_ino
             if path is not None and is_missing:
                 Path(path).chmod(0o600)  # SQLite gives its log the same permissions.
             self.connection.execute("PRAGMA synchronous = FULL")
@@ -155,6 +159,11 @@ class _File:
         except BaseException:
             self.connection.close()
             raise
+
+    def check_path(self) -> None:
+        """Raise if the file was removed or replaced. SQLite would go on with the old file, which nobody can open."""
+        if self._path is not None and Path(self._path).stat().st_ino != self._inode:
+            raise StoreError("the file was replaced")
 
     @contextmanager
     def _transaction(self) -> Generator[None]:
@@ -199,8 +208,8 @@ class _File:
 
     def commit(self, units: Sequence[Sequence[Write]]) -> set[int]:
         writes = [write for unit in units for write in unit]
-        # Confirmations need no lock, and a single statement is a transaction by itself.
-        if len(writes) == 1 or all(write.row is None for write in writes):
+        # Confirmations of single keys need no lock, and a single statement is a transaction by itself.
+        if len(writes) == 1 or (len(writes) == len(units) and all(write.row is None for write in writes)):
             return self._apply_all(units)
         with self._transaction():
             return self._apply_all(units)

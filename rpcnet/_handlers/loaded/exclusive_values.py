@@ -116,8 +116,11 @@ class ExclusiveBlock(Block):
             self._leave_unsaved()
             return
         if not in_asyncio_task() and trio.current_effective_deadline() <= trio.current_time():
-            self._leave_unsaved()
-            await trio.lowlevel.checkpoint()  # This raises the cancellation.
+            try:
+                await trio.lowlevel.checkpoint()  # This raises the cancellation, unless a task moves the deadline.
+            except BaseException:
+                self._leave_unsaved()
+                raise
         self._note_left()
         await self._save()
 

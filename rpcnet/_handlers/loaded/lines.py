@@ -142,7 +142,7 @@ class Block:
     """
 
     __slots__ = (
-        *("begun_at", "call", "deadline", "entry", "error", "is_running", "key"),
+        *("begun_at", "call", "deadline", "entry", "error", "has_other_keys", "is_running", "key"),
         *("number", "runner", "waits_since", "woken"),
     )
     entry: Entry
@@ -153,6 +153,8 @@ class Block:
         self.runner = runner
         self.call = call = served_call.get()
         self.is_running = False
+        self.has_other_keys = False
+        """Whether the block keeps other keys while it waits. It never waits for room, which could deadlock."""
         self.woken: trio.Event | None = None
         self.error: BaseException | None = None
         """Why the block will never run."""
@@ -263,6 +265,8 @@ class KeyLines:
                 self._idle.pop(entry, None)
             entry.line.append(block)
             block.entry = entry
+            if block.has_other_keys and entry.state is State.WAITING:
+                self._waiting.move_to_end(entry, last=False)
             if entry.state is _OPEN and not entry.needs_load:
                 self._hits += 1
             return self._try_to_begin(block)
@@ -425,12 +429,15 @@ class KeyLines:
             for entry in entries:
                 self._advance(entry)
             self._evict()
-            while self._may_claim and self._waiting and len(self._placed) < self._max_items:
+            while self._may_claim and self._waiting and self._has_room_for(next(iter(self._waiting))):
                 entry, _ = self._waiting.popitem(last=False)
                 entry.state = State.CLAIMED
                 entry.claim = next(self._claims)
                 self._placed[entry.key] = entry
                 self.keeper.claim(entry.key, entry.claim)
+
+    def _has_room_for(self, entry: Entry) -> bool:
+        return len(self._placed) < self._max_items or _keeps_other_keys(entry)
 
     def _advance(self, entry: Entry) -> None:
         first = entry.line[0] if entry.line else None
@@ -507,6 +514,7 @@ class KeyLines:
         if entry.line:
             entry.state = State.WAITING
             self._waiting[entry] = None
+            self._waiting.move_to_end(entry, last=not _keeps_other_keys(entry))
         else:
             entry.state = State.CLOSED
             del self._entries[entry.text]
@@ -595,6 +603,11 @@ class KeyLines:
             if entry.state is not State.CLAIMED:
                 entry.is_lost = True
                 self._advance(entry)
+
+
+def _keeps_other_keys(entry: Entry) -> bool:
+    """Return whether a block in the line of a key keeps other keys while it waits."""
+    return any(block is not None and block.has_other_keys for block in entry.line)
 
 
 def asyncio_bridge() -> Any:

@@ -35,6 +35,13 @@ class _Read(NamedTuple):
     outcome: Pending[Any]
 
 
+def _has_wanted_reads(queue: deque[_Read]) -> bool:
+    """Drop the cancelled reads at the front of a queue, and return whether any read is left."""
+    while queue and queue[0].outcome.is_done:
+        queue.popleft()
+    return bool(queue)
+
+
 class Reads:
     """The reads of one process. Its methods are called in the thread of Trio, and take a ``label`` for errors."""
 
@@ -65,7 +72,11 @@ class Reads:
             raise Unavailable(f"{read.label} cannot be read, because its node has stopped")
         queue.append(read)
         self._idle.unpark()
-        await read.outcome.wait()
+        try:
+            await read.outcome.wait()
+        except BaseException:
+            read.outcome.fail(StoreError("the read was cancelled"))  # So it is not sent.
+            raise
         if read.outcome.error is not None:
             raise Unavailable(
                 f"{read.label} cannot be read, because the store has failed; the node's log has the cause"
@@ -78,9 +89,9 @@ class Reads:
             while True:
                 if not self._rows and not self._queries:
                     await self._idle.park()
-                if self._rows:
+                if _has_wanted_reads(self._rows):
                     await self._read_rows()
-                if self._queries:
+                if _has_wanted_reads(self._queries):
                     await self._send(self._queries, 1, self._first_query)
         finally:
             self._is_closed = True

@@ -110,9 +110,10 @@ class _Part:
         """The new row, without its version; None if the block only needs a confirmation."""
         self.next_copy: Copy | None = None
 
-    def join(self, runner: object) -> bool:
+    def join(self, runner: object, *, has_other_keys: bool = False) -> bool:
         """Join the line of the key, and return whether the block may begin."""
         block = Block(self.key.typed, runner)
+        block.has_other_keys = has_other_keys
         may_begin = self.key.table.lines.join(block, self.key.text)
         self.block = block
         return may_begin
@@ -246,9 +247,13 @@ class Transaction:
         try:
             if not self._try_to_begin(runner):
                 run_from_thread(partial(self._begin, runner, inherited_deadline()), self._owner.token)
-            return self._decode()
         except BaseException:
             self._leave()
+            raise
+        try:
+            return self._decode()
+        except BaseException as error:  # Like an error of the body, it may be an answer, such as "no such account".
+            self.__exit__(None, error, None)
             raise
 
     async def __aenter__(self) -> list[Any]:
@@ -258,9 +263,13 @@ class Transaction:
         try:
             if not self._try_to_begin(runner):
                 await self._begin(runner, None)
-            return self._decode()
         except BaseException:
             self._leave()
+            raise
+        try:
+            return self._decode()
+        except BaseException as error:  # As in `__enter__`.
+            await self.__aexit__(None, error, None)
             raise
 
     def _try_to_begin(self, runner: object) -> bool:
@@ -271,7 +280,7 @@ class Transaction:
         """Wait in the line of each key, and then get the rows. The second argument is None in a task."""
         for part in self._parts:
             if part.block is None:
-                part.join(runner)
+                part.join(runner, has_other_keys=part is not self._parts[0])
             block: Any = part.block
             if block.is_running:
                 continue
