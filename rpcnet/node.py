@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Self
 from ._middleware.middleware import Middleware
 from ._util.blocks import AsyncOnly
 from ._util.checks import checked, flattened
+from ._util.hidden import hides_variables
 from ._util.late_imports import import_late, late_types
 from ._util.observers import report_node
 from .config import NodeConfig
@@ -122,6 +123,7 @@ class Node(AsyncOnly):
 
     _usage = "async with rpcnet.Node(...) as node:"  # `AsyncOnly` shows this to a user who writes a plain `with`.
 
+    @hides_variables  # The URL of a store may have a password.
     def __init__(
         self,
         name: str | None = None,

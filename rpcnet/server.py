@@ -16,6 +16,7 @@ import attrs
 
 from ._middleware.middleware import Middleware
 from ._util.blocks import AsyncOnly
+from ._util.hidden import hides_variables
 from ._util.late_imports import import_late, late_types
 from .config import NodeConfig, RpcConfig
 from .processes import ProcessStatistics
@@ -135,6 +136,7 @@ class Server(AsyncOnly):
 
     _usage = "async with rpcnet.Server(...) as server:"
 
+    @hides_variables  # The URL of a store may have a password.
     def __init__(
         self,
         services: Iterable[object],

@@ -685,6 +685,10 @@ class NodeAssembly(ServerAssembly):
             self._store_check.follow()
             if not self.endpoint.draining.is_set():
                 await self.bus.changes.request(UpdateRecord(services=self.table.service_names, at=trio.current_time()))
+                # In a rolling restart, the next node may stop as soon as this one has started. By then, the callers
+                # must know that this node serves.
+                others = [node for node in self.registry.nodes() if node.is_usable and node.id != self.local.id]
+                await self._joiner.show_record([node.address for node in others])
         self._note_joined()
         if is_joining(self.bus):  # With LeaseQuorum, the node has counted as not writable until now.
             self.bus.post(RequiredJoin(is_pending=False))

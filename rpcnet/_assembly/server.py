@@ -319,8 +319,12 @@ class ServerAssembly:
         self._find_store()
         await self._assemble(environment, security)
         self._has_bound_port = True
-        if not self.pools:
-            self._prepare_handovers()
+        try:
+            if not self.pools:
+                self._prepare_handovers()
+        except BaseException:  # For example, the store needs a package that is missing.
+            self.close()
+            raise
         self._before_start()
 
         self._lifetime = serving(self, self._after_start, self.name)

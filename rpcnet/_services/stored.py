@@ -16,8 +16,6 @@ This file has the decorator, and the objects that handlers use. They pass all wo
 node that serves the object; see ``_handlers/stored``.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import types

@@ -143,8 +143,10 @@ def _settings_in(url: Hidden[str]) -> dict[str, Any]:
     credentials, _, _ = url.reveal().partition("://")[2].partition("?")[0].rpartition("@")
     after_question_mark = url.reveal().partition("?")[2]
     is_ambiguous = "@" in credentials or "/" in credentials or "@" in after_question_mark
-    with suppress(psycopg.Error):
+    with suppress(psycopg.Error, UnicodeError):
         settings = conninfo_to_dict(url.reveal())
+        # After `&` instead of `?`, a password would be a part of the database's name, which messages show.
+        is_ambiguous |= any("password=" in str(value) for name, value in settings.items() if name != "password")
         if not is_ambiguous and all(port.isdigit() for port in str(settings.get("port", 0)).split(",") if port):
             return {**_DEFAULTS, **settings, "client_encoding": "utf8"}
     raise StoreError(

@@ -6,6 +6,7 @@ a loss of power.
 
 from __future__ import annotations
 
+import os
 import sqlite3
 import threading
 import time
@@ -48,8 +49,8 @@ _INSERT = "INSERT INTO rpcnet_values VALUES (?1, ?2, ?3, ?4, ?5, ?6, NULL, 0, ?7
 # An alarm whose time stays the same keeps its backoff.
 _UPDATE = """UPDATE rpcnet_values SET
         version = ?3, schema = ?4, alarm_at = ?5, alarm_fired = ?6, value = ?7,
-        alarm_retry = CASE WHEN alarm_at IS ?5 THEN alarm_retry END,
-        alarm_attempts = CASE WHEN alarm_at IS ?5 THEN alarm_attempts ELSE 0 END
+        alarm_retry = CASE WHEN alarm_at = ?5 THEN alarm_retry END,
+        alarm_attempts = CASE WHEN alarm_at = ?5 THEN alarm_attempts ELSE 0 END
     WHERE name = ?1 AND key = ?2 AND version = ?8"""
 
 
@@ -142,11 +143,24 @@ class SQLite(Database):
                 self._lock.release()
 
 
+def _check_place(path: Path) -> None:
+    """Raise ``StoreError`` with the reason why a file cannot be a store. SQLite would only fail to open it."""
+    if path.is_dir():
+        raise StoreError("it is a directory; name a file in it")
+    if not path.parent.is_dir():
+        raise StoreError("its directory does not exist")
+    # SQLite opens such a file for reading, so the node would start, and then fail every commit.
+    if path.exists() and not os.access(path, os.W_OK, effective_ids=os.access in os.supports_effective_ids):
+        raise StoreError("the file is read-only")
+
+
 class _File:
     """The blocking side of a connection. Its methods raise the errors of ``sqlite3``."""
 
     def __init__(self, path: str | None, *, may_create: bool) -> None:
         is_missing = path is not None and not Path(path).exists()
+        if path is not None and may_create:
+            _check_place(Path(path))
         uri = ":memory:" if path is None else f"{Path(path).as_uri()}?mode={'rwc' if may_create else 'rw'}"
         self.connection = sqlite3.connect(uri, timeout=LOCK_TIMEOUT, autocommit=True, check_same_thread=False, uri=True)
         try:

@@ -372,6 +372,8 @@ class KeyLines:
         """Refuse the blocks of a line that would miss their deadline, if a review is due. The caller has the lock."""
         if not self.owner.config.refuse_late_calls:
             return
+        if len(entry.line) == 1:
+            return  # A block that only waits for its key or its load is no overload, and delays no other block.
         if entry.policy is None:
             entry.policy = QueuePolicy(1, self._durations)
         now = self.owner.now()

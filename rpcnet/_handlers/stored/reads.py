@@ -102,6 +102,8 @@ class Reads:
         return [await self._queries[0].wanted(database)]
 
     async def _read_rows(self) -> None:
+        if len(self._rows) > 5 * _MAX_ROWS:  # In an overload, the oldest reads would be answered just too late.
+            self._rows.rotate(_MAX_ROWS)
         keys = [self._rows[index].wanted for index in range(min(len(self._rows), _MAX_ROWS))]
         self._counters.rows_read += len(keys)
         await self._send(self._rows, len(keys), lambda database: database.read(keys))

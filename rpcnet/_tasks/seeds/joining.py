@@ -63,6 +63,9 @@ from rpcnet.errors import JoinError, NameConflict, RpcNetError, Unauthenticated,
 from rpcnet.events import NodeState
 
 log = logging.getLogger("rpcnet.membership")
+_SHOW_TIMEOUT = 1.0
+_MAX_SHOWN = 16
+"""Limits of :meth:`Joiner.show_record`. After a second, gossip has usually told all members."""
 # The limits of the backoff between two attempts, in seconds.
 _FIRST_PAUSE = 0.1
 _LONGEST_PAUSE = 2.0
@@ -309,6 +312,20 @@ class Joiner:
 
         # Announce this node. Its record is read again, because it may have changed in the meantime.
         await self._run_exchange(AskerExchange.show(EmptyView(), [self._own_record()]), seed)
+
+    async def show_record(self, addresses: list[str]) -> None:
+        """Send this node's record to some members without waiting for gossip. Failures are ignored. A checkpoint."""
+
+        async def show(address: str) -> None:
+            try:
+                await self._run_exchange(AskerExchange.show(EmptyView(), [self._own_record()]), address)
+            except (RpcNetError, OSError) as error:
+                log.debug("%s learns the record of %s by gossip: %s", address, self._local.name, error)
+
+        with trio.move_on_after(_SHOW_TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                for address in addresses[:_MAX_SHOWN]:
+                    nursery.start_soon(show, address)
 
     async def _run_exchange(self, exchange: AskerExchange, seed: str) -> list[ReceivedRecord]:
         """Run an exchange of member records to its end, and return the received records."""
