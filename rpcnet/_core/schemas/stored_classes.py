@@ -6,6 +6,8 @@ contracts apply (``compatibility.py``). But a stored value is also written back,
 * A change that may alter what a value means, which is a warning for a contract, is a problem.
 * A node keeps the fields that the value's own class lacks. A field that an inner class lacks would be dropped, so
   that is a problem.
+* A row with kept fields also keeps its schema. So it is a problem if the node could write something into the other
+  fields that this schema excludes, such as a new member of an enum.
 * If some fields are removed and others are added, one may have been renamed. That is a problem too.
 * Defaults do not matter, because a row has every field of its writer's class.
 """
@@ -45,7 +47,9 @@ def describe_stored(method: MethodDefinition) -> str:
     description = describe_method(method)
     for named in description.get("definitions", {}).values():
         for field in named.get("fields", ()):
-            field.pop("default", None)
+            if "default" in field:
+                del field["default"]
+                field.pop("may_be_absent", None)  # A call leaves out an unset field of pydantic, but a row has it.
     return json.dumps(description, separators=(",", ":"))
 
 
@@ -80,14 +84,25 @@ def judge(written: MethodSchema, read: MethodSchema) -> Verdict:
             f"{read.service}: {owner}.{field} is removed and {comparison.added[0]} is added, as in a rename"
         )
     kept_fields = () if comparison.is_top_open else tuple([field for *_, field in comparison.removed])
+    if kept_fields and not problems:
+        problems = _problems_of_writing_back(written, read, kept_fields)
     return Verdict(tuple(problems), kept_fields)
 
 
-class _StoredComparison(Comparison):
-    """Also collects the fields that only one side has."""
+def _problems_of_writing_back(stored: MethodSchema, own: MethodSchema, kept_fields: tuple[str, ...]) -> list[str]:
+    """Return why the node's values may not fit the schema of a row whose other fields the node keeps."""
+    comparison = _StoredComparison(Side("node", own), Side("store", stored), own.service, kept_fields)
+    comparison.compare(_VALUE, own.result, stored.result)
+    reason = f"so the node cannot keep the field {kept_fields[0]}"
+    return [f"{problem}, {reason}" for problem in comparison.problems + comparison.warnings]
 
-    def __init__(self, writer: Side, reader: Side, name: str) -> None:
+
+class _StoredComparison(Comparison):
+    """Also collects the fields that only one side has. The writer supplies ``kept_fields``, although it lacks them."""
+
+    def __init__(self, writer: Side, reader: Side, name: str, kept_fields: tuple[str, ...] = ()) -> None:
         super().__init__(writer, reader, name)
+        self._kept_fields = kept_fields
         self.removed: list[tuple[str, str, str]] = []
         """The place, the class and the name of each field that only the writer has."""
         self.added: list[str] = []
@@ -109,6 +124,7 @@ class _StoredComparison(Comparison):
         self.added += [f"{name}.{field.name}" for field in read if field.name not in written_names]
         if path == _VALUE:
             self.is_top_open = keeps_others
+            read = tuple([field for field in read if field.name not in self._kept_fields])
         common = tuple([field for field in written if field.name in read_names])
         super().fields(path, name, common, read)
 
