@@ -5,14 +5,16 @@ The rules of this file:
 * Each block gets a copy of its own, which is decoded from the row. Dropping the copy undoes the block.
 * A value is decoded before it is committed. The block fails unless all attributes come back equal.
 * The fields of a row that the node's class lacks are written back unchanged. The row then keeps its schema too, which
-  is the only one that describes them.
+  is the only one that describes them. A class with extra fields describes them itself, and lets a block change them.
 """
 
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from typing import Any
 
+import cbor2
 import msgspec
 
 from rpcnet._core.codec.cbor import MessageSizer, reader
@@ -37,6 +39,8 @@ MAX_VALUE_BYTES = 4 << 20
 _MAX_DEPTH = 64
 _PLAIN = (dict, list, bytes)
 """The types that the plain data of a value can have."""
+_END_OF_ZONES = b"$rpcnet.zones"
+"""The last bytes of a value that has datetimes with zones; see ``_core/codec/zones.py``."""
 
 
 class Copy(msgspec.Struct):
@@ -54,8 +58,9 @@ class RowCodec:
 
     def __init__(self, declaration: Declaration) -> None:
         method = stored_method(declaration.name, declaration.key_type, declaration.value_type)
-        self._migrate = declaration.migrate
-        self.schemas = Schemas(method, "" if self._migrate is None else self._migrate.__name__)
+        migrate: Any = declaration.migrate or ()
+        self._migrations = [migrate] if callable(migrate) else list(migrate)
+        self.schemas = Schemas(method, [function.__name__ for function in self._migrations])
         self._codec = compile_method(
             method, max_depth=_MAX_DEPTH, max_bytes=MAX_VALUE_BYTES, engine=native_codec()
         ).result
@@ -98,31 +103,62 @@ class RowCodec:
             raise ValueError(f"the store lacks its schema, which has the number {row.schema}")
         if reading.problem:
             raise ValueError(reading.problem)
-        if reading.needs_migration:
-            return self._migrated(row)
+        if reading.n_migrations:
+            return self._migrated(row, reading.n_migrations)
         try:
             if not reading.kept_fields:
-                return Copy(self._codec.decode(row.value), self.schemas.number)
+                return Copy(self._codec.decode(row.value), self.schemas.number, self._extra_fields_with_zones(row))
             data = self._read_plain(row.value)
             kept = {name: data.pop(name) for name in reading.kept_fields if name in data}
             return Copy(self._codec.decode(self._write_plain(data)), row.schema, kept)
         except Internal:  # For example, a validator that has accepted the value before now refuses it.
-            if self._migrate is None or row.schema > self.schemas.number:
+            if not self._migrations or row.schema > self.schemas.number:
                 raise
-            return self._migrated(row)
+            return self._migrated(row, 1)
 
-    def _migrated(self, row: Row) -> Copy:
-        migrate: Any = self._migrate
-        result = migrate(self._read_plain(row.value))
-        if result is None:
-            raise TypeError(f"{migrate.__name__} has returned None instead of the data")
-        encoded = self._write_plain(result) if type(result) in _PLAIN else self._encode(result)
-        return Copy(self._codec.decode(encoded), self.schemas.number)
+    def _extra_fields_with_zones(self, row: Row) -> dict[str, Any] | None:
+        """Return the plain data of a row's extra fields, if they may have datetimes that a newer class has written."""
+        if not self.schemas.has_extra_fields or not row.value.endswith(_END_OF_ZONES):
+            return None
+        declared = self.schemas.fields or ()
+        return {name: data for name, data in self._read_plain(row.value).items() if name not in declared}
+
+    def _migrated(self, row: Row, n_migrations: int) -> Copy:
+        """Return the value that the last functions in ``migrate=`` make of a row."""
+        data = self._read_plain(row.value)
+        for migrate in self._migrations[-n_migrations:]:
+            old_fields = set(data) if type(data) is dict else set()
+            data = migrate(data)
+            if data is None:
+                raise TypeError(f"{migrate.__name__} has returned None instead of the data")
+        # An old field may be left over. But if a new field is misspelled, the default would replace its content.
+        if type(data) is dict and self.schemas.fields is not None and not self.schemas.has_extra_fields:
+            for name in data:
+                if name not in old_fields and name not in self.schemas.fields:
+                    raise TypeError(f"{migrate.__name__} has added the field {name!r}, which the class lacks")
+        return Copy(self._codec.decode(self._encode_migrated(data)), self.schemas.number)
+
+    def _encode_migrated(self, result: Any) -> bytes:
+        """Encode the result of a function in ``migrate=``, which is the value itself or plain data."""
+        if type(result) not in _PLAIN:
+            return self._encode(result)
+        with suppress(TypeError, Internal):  # The value itself may be a list or a dict too.
+            return self._encode(result)
+        try:
+            return self._write_plain(result)
+        except cbor2.CBOREncodeError as error:
+            raise TypeError(f"migrate= must return the value itself, or only plain data: {error}") from None
 
     # --- writing
 
     def _encode(self, value: Any) -> bytes:
-        return bytes(self._codec.encode(with_all_fields_set(value) if self._has_models else value))
+        if self._has_models:
+            value = with_all_fields_set(value, self._copied)
+        return bytes(self._codec.encode(value))
+
+    def _copied(self, value: Any) -> Any:
+        """Return a copy that shares no object with a value, not even the elements of its sets."""
+        return self._codec.decode(bytes(self._codec.encode(value)))
 
     def first_copy(self, value: Any, label: object) -> Copy:
         """Return a copy of a key's first value, as later blocks would get it. Raises like :meth:`encode`."""
@@ -146,7 +182,7 @@ class RowCodec:
             decoded = self._codec.decode(encoded)
             loss = first_loss(copy.value, decoded)
             if copy.kept:
-                encoded = self._write_plain(self._read_plain(encoded) | copy.kept)
+                encoded = self._with_kept_fields(encoded, copy.kept)
         except ResourceExhausted:
             raise self._too_large(label) from None
         except RecursionError:
@@ -161,6 +197,13 @@ class RowCodec:
         if len(encoded) > MAX_VALUE_BYTES:
             raise self._too_large(label)
         return encoded, None if encoded == before else Copy(decoded, copy.schema, copy.kept)
+
+    def _with_kept_fields(self, encoded: bytes, kept: dict[str, Any]) -> bytes:
+        data = self._read_plain(encoded)
+        if self.schemas.has_extra_fields:
+            # An extra field has the text of a datetime without its zone. So an unchanged field is restored.
+            kept = {name: old for name, old in kept.items() if name in data and first_loss(old, data[name]) is None}
+        return self._write_plain(data | kept)
 
     def _too_large(self, label: object) -> ResourceExhausted:
         return ResourceExhausted(

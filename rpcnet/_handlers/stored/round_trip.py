@@ -8,14 +8,18 @@ acknowledged changes.
 from __future__ import annotations
 
 import functools
+import types
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from rpcnet._core.codec.copies import IMMUTABLE, MISSING, are_immutable, copied, difference, layout_of
+import attrs
+
+from rpcnet._core.codec.copies import IMMUTABLE, MISSING, are_immutable, difference, layout_of
 from rpcnet._types.pydantic_kinds import is_pydantic_model
 
 _SEQUENCES = (list, tuple, deque)
+_SETS = (set, frozenset)
 _BOOKKEEPING = frozenset(
     {"__pydantic_fields_set__", "__orig_class__", "__weakref__", "__dict__", "_attrs_cached_hash", "_sa_instance_state"}
 )
@@ -37,6 +41,9 @@ def first_loss(written: Any, read: Any) -> str | None:
         if are_immutable(written.values()) and written == read:
             return None
         losses = ((key, first_loss(inner, read[key])) for key, inner in written.items())
+    elif isinstance(written, _SETS) and not are_immutable(written) and written == read:
+        twins = {element: element for element in read}
+        losses = ((element, first_loss(element, twins[element])) for element in written)
     else:
         return difference(written, read)
     return next((f"[{step!r:.40}]{path}" for step, path in losses if path is not None), None)
@@ -48,16 +55,24 @@ def _loss_in_attributes(written: Any, read: Any) -> str | None:
     if are_immutable(before.values()) and before == after:
         return None
     for name in before | after:
-        is_cached = isinstance(getattr(type(written), name, None), functools.cached_property)
-        if name in _BOOKKEEPING or is_cached:
+        if name in _BOOKKEEPING or _is_cached_property(type(written), name):
             continue
-        # In an attrs class with slots, `getattr` computes a cached property that only one of the objects has yet.
+        # An object that lacks the attribute may get it from its class.
         own = before[name] if name in before else getattr(written, name, MISSING)
         other = after[name] if name in after else getattr(read, name, MISSING)
         path = "" if MISSING is own or MISSING is other else first_loss(own, other)
         if path is not None:
             return path if name.startswith("__pydantic_") else f".{name}{path}"
     return None
+
+
+def _is_cached_property(cls: type, name: str) -> bool:
+    member = getattr(cls, name, None)
+    if not isinstance(member, types.MemberDescriptorType):
+        return isinstance(member, functools.cached_property)
+    # attrs replaces a cached property by a slot that is not a field, and fills that slot in `__getattr__`.
+    owner: Any = member.__objclass__
+    return attrs.has(owner) and "__getattr__" in vars(owner) and name not in attrs.fields_dict(owner)
 
 
 def _attributes(instance: Any) -> dict[str, Any]:
@@ -75,14 +90,14 @@ def _attributes(instance: Any) -> dict[str, Any]:
     return attributes
 
 
-def with_all_fields_set(value: Any) -> Any:
-    """Return a value in whose pydantic models every field counts as set. It is a copy if that needs a change.
+def with_all_fields_set(value: Any, copy: Callable[[Any], Any]) -> Any:
+    """Return a value in whose pydantic models every field counts as set. It is a ``copy`` if that needs a change.
 
     The codec leaves out a field that was never set. A new default would then change the stored value.
     """
     if all(model.__pydantic_fields_set__.issuperset(type(model).__pydantic_fields__) for model in _models_in(value)):
         return value
-    value = copied(value, {})  # The application may still use its models, for example with `exclude_unset`.
+    value = copy(value)  # The application may still use its models, for example with `exclude_unset`.
     for model in _models_in(value):
         model.__pydantic_fields_set__.update(type(model).__pydantic_fields__)
     return value
@@ -99,7 +114,7 @@ def _models_in(value: Any) -> Iterator[Any]:
             yield value
     elif isinstance(value, Mapping):
         parts = value.values()
-    elif isinstance(value, _SEQUENCES):
+    elif isinstance(value, _SEQUENCES + _SETS):
         parts = value
     if not are_immutable(parts):
         for part in parts:
