@@ -16,6 +16,7 @@ from trio.testing import wait_all_tasks_blocked
 
 import rpcnet
 import rpcnet.ext.asyncio
+from rpcnet._handlers.loaded.lines import KeyLines
 from rpcnet._handlers.stored import commits, tables
 
 
@@ -132,8 +133,11 @@ def path(tmp_path):
 async def on_node(store, service=None):
     """Yield a service object and its node. Unlike a server, a node remembers the rows of its keys."""
     service = service or Bank()
-    async with rpcnet.Node(services=[service], store=store) as node:
-        yield service, node
+    with pytest.MonkeyPatch.context() as patch:
+        # On a loaded machine, a stall would end the node's lease, and with it the use of remembered rows.
+        patch.setattr(KeyLines, "has_lease", lambda _: True)
+        async with rpcnet.Node(services=[service], store=store) as node:
+            yield service, node
 
 
 @contextmanager
@@ -468,7 +472,8 @@ async def test_the_blocks_that_end_during_a_commit_share_the_next_and_none_ends_
         assert (statistics.commits, statistics.rows_written) == (3 + 2, 3 + 1 + 3)
 
 
-async def test_a_conflict_fails_the_blocks_that_built_on_it_and_no_other_key(path, caplog):
+@pytest.mark.parametrize("order", [["first", "stale"], ["stale", "first"]], ids=["in one commit", "in two commits"])
+async def test_a_conflict_fails_the_blocks_that_built_on_it_and_no_other_key(path, caplog, order):
     async with on_node(path) as (bank, node):
         for name in ("first", "stale", "other"):
             await bank.add(name, 0)
@@ -477,14 +482,7 @@ async def test_a_conflict_fails_the_blocks_that_built_on_it_and_no_other_key(pat
             with commits_held(path) as connection:
                 connection.execute("UPDATE rpcnet_values SET version = 1 WHERE key = ?", (b"stale",))
                 # The last blocks of the stale key only read, and raise an error of their own.
-                for name, amount in [
-                    ("first", 1),
-                    ("stale", 1),
-                    ("other", 1),
-                    ("stale", 1),
-                    ("stale", 0),
-                    ("stale", -9),
-                ]:
+                for name, amount in [*((name, 1) for name in (*order, "other", "stale")), ("stale", 0), ("stale", -9)]:
                     nursery.start_soon(outcome_into, outcomes[name], bank.add, name, amount)
                     await wait_all_tasks_blocked()
         failure = "Bank.account('stale') was changed by another process meanwhile, so this block has no effect"
