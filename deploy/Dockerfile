@@ -1,5 +1,6 @@
 # rpcnet in an image: docker build -f deploy/Dockerfile -t rpcnet .
 # Build your application on top of it: FROM rpcnet, COPY shop.py ., CMD ["run", "shop:Shop"]
+# For stored values, pass RPCNET_STORE to the container. A SQLite file outside a volume would vanish with the container.
 FROM rust:1.100-slim AS rust
 
 # The native engine needs Rust and a C compiler, which stay in this stage.
@@ -14,7 +15,7 @@ COPY hatch_build.py .
 COPY engine engine
 RUN mkdir -p rpcnet/_net/quic && python hatch_build.py && python -m venv /opt/rpcnet
 COPY . .
-RUN /opt/rpcnet/bin/pip install --no-cache-dir --constraint constraints.txt '.[cli,dns,gateway,prometheus]'
+RUN /opt/rpcnet/bin/pip install --no-cache-dir --constraint constraints.txt '.[cli,dns,gateway,postgresql,prometheus]'
 
 FROM python:3.15-slim
 COPY --from=build /opt/rpcnet /opt/rpcnet

@@ -1,4 +1,4 @@
-# Members with changing names, for workers without state. Use this instead of the StatefulSet.
+# Members with changing names, for workers without state or with stored values. Use this instead of the StatefulSet.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -30,6 +30,9 @@ spec:
             - name: RPCNET_SECRET
               valueFrom:
                 secretKeyRef: {name: rpcnet, key: secret}
+            - name: RPCNET_STORE # only for stored values; see store.yaml
+              valueFrom:
+                secretKeyRef: {name: rpcnet-store, key: url, optional: true}
             - {name: RPCNET_BIND, value: "0.0.0.0:7946"}
             - {name: RPCNET_SEEDS, value: "dns://rpcnet:7946"}
             - {name: RPCNET_METRICS, value: "0.0.0.0:9464"}

@@ -1,7 +1,7 @@
 # The DNS name by which members find each other, and the pods that may connect to them.
 #
 # THE NETWORKPOLICY LETS MEMBERS REACH ONLY EACH OTHER AND DNS. Connections to a database, a model hub or any other
-# address time out until you add a rule under `egress`.
+# address time out until you add a rule under `egress`. store.yaml has the rule for stored values.
 apiVersion: v1
 kind: Service
 metadata:

@@ -82,8 +82,11 @@ class Pod:
                     values[each["name"]] = value
                 case {"valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}:
                     values[each["name"]] = self.name
-                case {"valueFrom": {"secretKeyRef": {"name": name, "key": key}}}:
-                    data = api.get(f"/namespaces/default/secrets/{name}").raise_for_status().json()["data"]
+                case {"valueFrom": {"secretKeyRef": {"name": name, "key": key, **options}}}:
+                    response = api.get(f"/namespaces/default/secrets/{name}")
+                    if response.status_code == httpx.codes.NOT_FOUND and options.get("optional"):
+                        continue
+                    data = response.raise_for_status().json()["data"]
                     values[each["name"]] = base64.b64decode(data[key]).decode()
                 case _:
                     raise NotImplementedError(each)

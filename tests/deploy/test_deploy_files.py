@@ -11,6 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import httpx
 import kubernetes_validate
@@ -35,7 +36,9 @@ MANIFESTS = {
 WORKLOADS = [MANIFESTS["statefulset StatefulSet"], MANIFESTS["deployment Deployment"]]
 """Those of the members."""
 PODS = {name: found["spec"]["template"] for name, found in MANIFESTS.items() if "template" in found.get("spec", {})}
-COMPOSED = yaml.safe_load((DEPLOY / "compose.yml").read_text(encoding="utf-8"))["services"]
+COMPOSE = yaml.safe_load((DEPLOY / "compose.yml").read_text(encoding="utf-8"))
+COMPOSED = {name: service for name, service in COMPOSE["services"].items() if name != "store"}
+"""The services that run rpcnet."""
 UNIT = dict(re.findall(r"^(\w+)=(.*)", (DEPLOY / "systemd" / "rpcnet.service").read_text("utf-8"), re.MULTILINE))
 
 
@@ -165,7 +168,50 @@ def test_a_client_passes_the_network_policy_and_its_service_finds_it(name: str) 
 
 def test_the_image_has_the_extras_that_the_files_need() -> None:
     [extras] = re.findall(r"'\.\[(.*)\]'", (DEPLOY / "Dockerfile").read_text(encoding="utf-8"))
-    assert set(extras.split(",")) >= {"cli", "dns", "gateway", "prometheus"}
+    assert set(extras.split(",")) >= {"cli", "dns", "gateway", "postgresql", "prometheus"}
+
+
+def test_composed_nodes_use_a_database_that_outlives_its_container() -> None:
+    node, store = COMPOSED["node"], COMPOSE["services"]["store"]
+    url, user = urlsplit(node["environment"]["RPCNET_STORE"]), store["environment"]["POSTGRES_USER"]
+    assert (url.scheme, url.netloc, url.path) == ("postgresql", f"{user}@store", f"/{user}")
+    assert node["depends_on"]["store"]["condition"] == "service_healthy"
+    [(volume, directory)] = [mount.split(":") for mount in store["volumes"]]
+    assert volume in COMPOSE["volumes"]
+    # Before version 18, the image keeps its data in an anonymous volume below this directory.
+    assert directory == "/var/lib/postgresql"
+    assert int(store["image"].removeprefix("postgres:")) >= 18
+    assert "ports" not in store
+
+
+def test_the_composed_gateway_does_not_get_the_password_of_the_store() -> None:
+    assert "PGPASSWORD" in COMPOSED["node"]["environment"].keys() - COMPOSED["gateway"]["environment"].keys()
+
+
+def test_members_get_their_store_from_an_optional_secret_and_may_connect_to_it() -> None:
+    instructions = (DEPLOY / "kubernetes" / "store.yaml").read_text(encoding="utf-8")
+    [(secret, key)] = re.findall(r"create secret generic (\S+) --from-file=(\w+)=", instructions)
+    policy = MANIFESTS["store NetworkPolicy"]["spec"]
+    assert policy["egress"] == [{"ports": [{"port": 5432, "protocol": "TCP"}]}]
+    for workload in WORKLOADS:
+        pod = workload["spec"]["template"]
+        [variable] = [
+            variable for variable in pod["spec"]["containers"][0]["env"] if variable["name"] == "RPCNET_STORE"
+        ]
+        assert variable["valueFrom"] == {"secretKeyRef": {"name": secret, "key": key, "optional": True}}
+        assert policy["podSelector"]["matchLabels"] == pod["metadata"]["labels"]
+
+
+def test_the_file_that_the_manual_suggests_under_systemd_is_in_the_state_directory() -> None:
+    page = (DEPLOY.parent / "docs" / "production.md").read_text(encoding="utf-8")
+    [path] = re.findall(r"`RPCNET_STORE=(/\S+)`", page)
+    assert Path(path).parent == Path("/var/lib", UNIT["StateDirectory"])
+
+
+@pytest.mark.parametrize("name", ["Dockerfile", "systemd/rpcnet.service", "systemd/rpcnet@.service"])
+def test_no_container_or_machine_gets_a_store_of_its_own_by_default(name: str) -> None:
+    lines = (DEPLOY / name).read_text(encoding="utf-8").splitlines()
+    assert [line for line in lines if re.search("RPCNET_STORE|--store", line) and not line.startswith("#")] == []
 
 
 def test_all_manifests_mean_the_same_pods_and_port() -> None:

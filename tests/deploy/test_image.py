@@ -24,6 +24,10 @@ def test_the_image_has_the_native_engine_but_no_compiler(in_image):
     assert in_image("command -v cargo cc || true") == ""
 
 
+def test_the_image_can_load_the_driver_for_postgresql(in_image):
+    assert in_image("python -c 'import psycopg; print(psycopg.pq.__impl__)'") == "binary"
+
+
 def test_its_user_is_not_root_and_owns_its_home_and_cache(in_image):
     assert in_image("id -u; stat -c %u ~ ~/.cache").split() == ["10001"] * 3
 
