@@ -49,7 +49,7 @@ class Declaration(msgspec.Struct, frozen=True, eq=False):
     value_type: Any
     read_key: Callable[[str], Any]
     """Returns the key of the annotated type for its text, or raises ``ValueError``."""
-    migrate: Callable[[Any], Any] | None
+    migrate: Sequence[Callable[[Any], Any]]
 
 
 class Transaction(Protocol):
@@ -260,7 +260,7 @@ class StoredMethod[K, T]:
     declaration: Declaration
     """Is set when the class is created, because annotations may use the names in the class."""
 
-    def __init__(self, name: str, function: Callable[[Any, K], T], migrate: Callable[[Any], Any] | None) -> None:
+    def __init__(self, name: str, function: Callable[[Any, K], T], migrate: Sequence[Callable[[Any], Any]]) -> None:
         self.name = name
         self._function = function
         self._migrate = migrate
@@ -302,7 +302,7 @@ class _Decorator(Protocol):
     def __call__[K, T](self, method: Callable[[Any, K], T], /) -> StoredMethod[K, T]: ...
 
 
-def stored(name: str, /, *, migrate: Callable[[Any], Any] | None = None) -> _Decorator:
+def stored(name: str, /, *, migrate: Callable[[Any], Any] | Sequence[Callable[[Any], Any]] = ()) -> _Decorator:
     """Keep one value for each key in the node's store, so that no crash loses a change that was acknowledged.
 
     The method is a plain ``def`` with one parameter, the key, and returns the first value of a key that has no row.
@@ -313,8 +313,9 @@ def stored(name: str, /, *, migrate: Callable[[Any], Any] | None = None) -> _Dec
         name: identifies the values in the store, so that the class and the method can be renamed. It has up to 64
             letters, digits and characters of ``_.-``.
         migrate: takes the plain data of a row that another version of the value's class has written, and returns the
-            plain data for this version, or the value itself. It also gets rows that this version cannot read. Give
-            the function a new name for each change that needs it.
+            plain data for this version, or the value itself. It also gets rows that this version cannot read. For
+            a further change, pass a list with the oldest function first. The store identifies a function by its name,
+            and a row only goes through the functions that it has not been through.
 
     Raises:
         ConfigError: a setting is invalid, or the method's key or value cannot be stored; the message names it.
@@ -323,8 +324,13 @@ def stored(name: str, /, *, migrate: Callable[[Any], Any] | None = None) -> _Dec
         raise ConfigError(f'{getattr(name, "__qualname__", "stored")}: name the values, as in @stored("carts")')
     if not _NAME.fullmatch(name):
         raise ConfigError(f"stored: name = {name!r}: must have from 1 to 64 letters, digits and characters of _.-")
-    if migrate is not None and not (_is_plain(migrate) and migrate.__name__.isidentifier() and _takes(migrate, 1)):
-        raise ConfigError(f"stored({name!r}): migrate must be a named function like `def add_currency(data)`")
+    migrations = tuple(migrate) if isinstance(migrate, Sequence) else (migrate,)
+    names = {function.__name__ for function in migrations if _is_migration(function)}
+    if len(names) < len(migrations):
+        raise ConfigError(
+            f"stored({name!r}): migrate must be a named function like `def add_currency(data)`, or a list of such "
+            "functions with different names"
+        )
 
     def decorate[K, T](method: Callable[[Any, K], T], /) -> StoredMethod[K, T]:
         where = getattr(method, "__qualname__", f"stored({name!r})")
@@ -334,7 +340,7 @@ def stored(name: str, /, *, migrate: Callable[[Any], Any] | None = None) -> _Dec
             raise ConfigError(f"{where}: @stored must be its only decorator of rpcnet")
         if len(signature_of(method).parameters) != 2 or not _takes(method, 2):
             raise ConfigError(f"{where}: a method with @stored has one parameter besides self, the key")
-        return StoredMethod(name, method, migrate)
+        return StoredMethod(name, method, migrations)
 
     return decorate
 
@@ -345,6 +351,10 @@ def _is_plain(function: object) -> bool:
         return False
     kinds = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
     return not any(is_kind(inspect.unwrap(function)) for is_kind in kinds)
+
+
+def _is_migration(function: Any) -> bool:
+    return _is_plain(function) and function.__name__.isidentifier() and _takes(function, 1)
 
 
 def _takes(function: Callable[..., Any], n_arguments: int) -> bool:
