@@ -8,6 +8,7 @@ The rules of this file:
 * Each transaction is one request. If a process froze between two requests of a transaction, its locks would block the
   commits of all other processes.
 * A commit locks its rows in the order of their keys, so two commits cannot deadlock.
+* Behind a pooler, a connection has no settings and no prepared statements. Its session may serve other clients too.
 * No message has the password, or data of a row.
 """
 
@@ -33,8 +34,12 @@ from rpcnet._util.hidden import Hidden, hides_variables
 from .database import FORMAT, LOCK_TIMEOUT, Database
 from .rows import ABSENT, NO_VERSION, Row, StoreError, Write
 
-_DEFAULTS = {"connect_timeout": 5, "fallback_application_name": "rpcnet", "target_session_attrs": "read-write"}
-"""A standby would answer reads and confirmations with stale rows."""
+_DEFAULTS = {
+    "connect_timeout": 5,
+    "fallback_application_name": "rpcnet",
+    "keepalives_idle": 60,  # Otherwise a firewall may forget an idle connection, and fail the next commit.
+    "target_session_attrs": "read-write",  # A standby would answer reads and confirmations with stale rows.
+}
 _CREATION_LOCK = 0x7270636E6574
 """The number of the advisory lock under which the tables are created: "rpcnet" in ASCII."""
 _SESSION = f"""
@@ -195,7 +200,7 @@ class PostgreSQL(Database):
             except OSError as error:  # The process has no descriptor left.
                 connection.close()
                 raise _store_error(error) from None
-            await self._session.run_script(_SESSION)
+            await self._session.configure()
         return self._session
 
     async def execute(self, statement: str, *parameters: object) -> list[Any]:
@@ -206,8 +211,11 @@ class PostgreSQL(Database):
 
     async def create_tables(self) -> bool:
         """Create the tables unless they exist, and return whether they are new."""
-        [(has_tables,)] = await self.execute("SELECT to_regclass('rpcnet_format') IS NOT NULL")
-        return not has_tables and await (await self._open()).run_script(_TABLES) == 1
+        # A dump of only the tables lacks the function.
+        [(exists,)] = await self.execute(
+            "SELECT (to_regclass('rpcnet_format'), to_regproc('rpcnet_commit_1')) IS NOT NULL"
+        )
+        return not exists and await (await self._open()).run_script(_TABLES) == 1
 
     async def read(self, keys: Sequence[tuple[str, bytes]]) -> list[Row]:
         """Return the row for each pair of a name and a key."""
@@ -256,9 +264,18 @@ class _Session:
         self._transformer = Transformer(connection)
         self._prepared: dict[str, bytes] = {}
         """The name of each statement that the server has prepared."""
+        self._is_direct = False
+        """Whether the connection has its own process in the server, which it does not have behind a pooler."""
         # libpq closes its descriptor when the connection fails, which must not happen while Trio watches it.
         self._socket = socket.socket(fileno=socket.dup(connection.fileno()))
         self._socket.setblocking(False)  # noqa: FBT003 - it takes no keywords
+
+    async def configure(self) -> None:
+        """Apply rpcnet's settings, unless they could reach other clients."""
+        [(process_id,)] = await self.query("SELECT pg_backend_pid()", ())
+        self._is_direct = process_id == self._libpq.backend_pid  # A pooler announces an id of its own.
+        if self._is_direct:
+            await self.run_script(_SESSION)
 
     async def run_script(self, script: str) -> int | None:
         """Run several statements as one transaction, and return how many rows the last one has changed."""
@@ -274,14 +291,17 @@ class _Session:
 
     async def query_arrays(self, statement: str, kinds: Sequence[type], rows: Sequence[Sequence[Any]]) -> list[Any]:
         """Run a frequent statement that takes an array for each column of some rows, and return its rows."""
+        arrays = list(map(_array, kinds, zip(*rows, strict=True)))
+        formats = [Format.BINARY] * len(arrays)
+        if not self._is_direct:
+            send = self._libpq.send_query_params
+            return self._rows_of(await self._request(send, statement.encode(), arrays, None, formats, Format.BINARY))
         if statement not in self._prepared:
             name = f"rpcnet_{len(self._prepared)}".encode()
             await self._request(self._libpq.send_prepare, name, statement.encode())
             self._prepared[statement] = name
-        arrays = list(map(_array, kinds, zip(*rows, strict=True)))
-        formats = [Format.BINARY] * len(arrays)
-        send = self._libpq.send_query_prepared
-        return self._rows_of(await self._request(send, self._prepared[statement], arrays, formats, Format.BINARY))
+        name = self._prepared[statement]
+        return self._rows_of(await self._request(self._libpq.send_query_prepared, name, arrays, formats, Format.BINARY))
 
     def _rows_of(self, result: PGresult) -> list[Any]:
         if not result.ntuples:

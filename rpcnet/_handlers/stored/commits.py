@@ -34,8 +34,10 @@ from .counters import StoreCounters
 from .encoding import Copy
 
 _MAX_ROWS = 1000
-_MAX_BYTES = 16 << 20
-"""A transaction takes no further unit once it has that many rows, or values of that size."""
+MAX_COMMIT_BYTES = 16 << 20
+"""A transaction takes no further unit once it has that many rows, or values of that size. A unit has at most that."""
+NO_EPOCH = -1
+"""The epoch of a row that must be read again."""
 _SMALL_ROW_BYTES = 1024
 _MAX_LARGE_ROWS_BYTES = 32 << 20
 """How much a process remembers of the rows that are not small. The limit on keys covers the small rows."""
@@ -125,7 +127,7 @@ class Commits:
             if oldest.change is None:
                 oldest.row = None
             else:
-                oldest.epoch = -1  # `_settle` forgets the row.
+                oldest.epoch = NO_EPOCH  # `_settle` forgets the row.
 
     async def run(self) -> None:
         """Send the transactions until cancelled."""
@@ -146,7 +148,7 @@ class Commits:
     def _next_batch(self) -> list[Sequence[Change]]:
         batch = []
         n_rows = n_bytes = 0
-        while self._units and n_rows < _MAX_ROWS and n_bytes < _MAX_BYTES:
+        while self._units and n_rows < _MAX_ROWS and n_bytes < MAX_COMMIT_BYTES:
             unit = self._units.popleft()
             if unit[0].outcome.is_done:
                 continue  # It has failed together with the change that it has built on.

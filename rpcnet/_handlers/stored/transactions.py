@@ -36,9 +36,9 @@ from rpcnet._handlers.loaded.pending import Pending, shielded
 from rpcnet._store.rows import ABSENT, NO_VERSION, UNEXAMINED, Row, Write
 from rpcnet._util.concurrency.threads import check_thread, in_event_loop, run_from_thread
 from rpcnet._util.context import inherited_deadline
-from rpcnet.errors import Unavailable
+from rpcnet.errors import ResourceExhausted, Unavailable
 
-from .commits import Change, Commits, Conflict, KeyState
+from .commits import MAX_COMMIT_BYTES, NO_EPOCH, Change, Commits, Conflict, KeyState
 from .encoding import Copy, RowCodec
 
 
@@ -80,13 +80,13 @@ class _Part:
     __slots__ = (
         "alarm_fired",
         "base",
-        "basis",
         "block",
         "copy",
         "is_deleted",
         "is_fresh",
         "key",
         "next_copy",
+        "open_change",
         "state",
         "written",
     )
@@ -101,7 +101,7 @@ class _Part:
         """The position in the line of the key, while the block has one."""
         self.base: Row | None = None
         """The row on which the block begins."""
-        self.basis: Change | None = None
+        self.open_change: Change | None = None
         """The change that has made that row provisional, if any."""
         self.is_fresh = False
         """Whether the block has read that row from the store itself."""
@@ -126,10 +126,10 @@ class _Part:
         state = self.state = entry.value
         table = self.key.table
         # In a thread, the change may fail between these lines. The row is then None, or the block notices at its end.
-        self.basis = state.change
-        if self.basis is not None and (self.basis.is_shared or not may_be_provisional):
+        self.open_change = state.change
+        if self.open_change is not None and (self.open_change.is_shared or not may_be_provisional):
             return False
-        if self.basis is not None or (state.epoch == table.commits.epoch and table.lines.has_lease()):
+        if self.open_change is not None or (state.epoch == table.commits.epoch and table.lines.has_lease()):
             self.base = state.row
         return self.base is not None
 
@@ -138,7 +138,7 @@ class _Part:
         table = self.key.table
         epoch = table.commits.epoch
         self.base = await table.read(self.key)
-        self.basis = None
+        self.open_change = None
         self.is_fresh = True
         self.state.epoch = epoch
         table.commits.remember(self.state, self.base)
@@ -148,17 +148,17 @@ class _Part:
         table = self.key.table
         base: Any = self.base
         self.alarm_fired = base.alarm_fired
-        spare = None if self.basis is None else self.basis.copy
-        if self.basis is not None and spare is not None:
+        spare = None if self.open_change is None else self.open_change.copy
+        if self.open_change is not None and spare is not None:
             self.copy = spare
-            self.basis.copy = None
+            self.open_change.copy = None
         elif base.version == NO_VERSION:
             self.copy = table.codec.first_copy(table.first_value(self.key.typed), self.key)
         else:
             try:
                 self.copy = table.codec.decode(base, self.key)
             except Exception:
-                self.state.epoch = -1  # The next block reads the row again, which an operator may have repaired.
+                self.state.epoch = NO_EPOCH  # The next block reads the row again, which an operator may have repaired.
                 raise
 
     def encode(self, *, must_write: bool) -> None:
@@ -293,10 +293,10 @@ class Transaction:
     async def _get_rows(self) -> None:
         for part in self._parts:
             while not part.take_known_row(may_be_provisional=len(self._parts) == 1):
-                if part.basis is None:
+                if part.open_change is None:
                     await part.read_row()
                     break
-                await part.basis.outcome.wait()
+                await part.open_change.outcome.wait()
 
     def _decode(self) -> list[Any]:
         is_absent = self._parts[0].base is ABSENT
@@ -346,11 +346,17 @@ class Transaction:
         try:
             for part in self._parts:
                 part.encode(must_write=len(self._parts) > 1)
+            if len(self._parts) > 1:
+                self._check_size()
         except Exception as refusal:  # noqa: BLE001 - it is raised after the confirmation
             for part in self._parts:
                 part.written = None
             return [refusal]
         return []
+
+    def _check_size(self) -> None:
+        if sum(len(part.written.value) for part in self._parts if part.written is not None) > MAX_COMMIT_BYTES:
+            raise ResourceExhausted(f"{self.label()} cannot be stored: they have more than {MAX_COMMIT_BYTES} bytes")
 
     async def _commit(self) -> None:
         """Write or confirm the rows, and wait for the answer of the store."""
@@ -362,14 +368,14 @@ class Transaction:
         if isinstance(outcome.error, Conflict):
             raise Unavailable(f"{self.label()} was changed by another process meanwhile, so this block has no effect")
         if outcome.error is not None:
-            raise Unavailable(
-                f"{self.label()} may or may not be committed, because the store has failed; see the node's log"
-            )
+            has_written = any(part.written is not None for part in self._parts)
+            doubt = "may or may not be committed" if has_written else "cannot be confirmed"
+            raise Unavailable(f"{self.label()} {doubt}, because the store has failed; see the node's log")
 
     def _submit_one(self, part: _Part) -> Pending[None] | None:
         """Hand the change of a single key over, and return its outcome; None if the store need not be asked."""
-        if part.basis is not None and part.basis.outcome.error is not None:
-            return part.basis.outcome
+        if part.open_change is not None and part.open_change.outcome.error is not None:
+            return part.open_change.outcome
         if part.is_fresh and part.written is None:
             return None
         change = part.state.change
