@@ -44,6 +44,15 @@ class Run:
 
 
 RUNS = {
+    "alarms": Run(
+        "state/alarms.py --seconds=0.5 --alarms=20 --watchers=20",
+        "10 alarms were late by: p50 <n> ms",
+        "20 alarms took <+> s",
+        "an idle node makes <n> queries a second",
+        "a change has reached 20 watchers",
+        "with a watcher that never reads, writes have <+> of their rate",
+        programs=["pg_dump"],
+    ),
     "batching": Run(
         "models/batching.py --rounds=1 --seconds=0.2",
         "| 1 | <n> | <n> | <+> | <+> |",
