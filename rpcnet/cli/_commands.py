@@ -117,7 +117,7 @@ class AllCommands(click.Group):
 
     def main(self, args: Sequence[str] | None = None, *more: Any, **settings: Any) -> NoReturn:
         """Run a command and end the process."""
-        words = _normalize_arguments(sys.argv[1:] if args is None else args)
+        words = _hiding_store(_normalize_arguments(sys.argv[1:] if args is None else args))
         settings["standalone_mode"] = False  # Otherwise click would print errors and exit by itself.
         try:
             code: object = super().main(words, *more, **settings)
@@ -137,6 +137,19 @@ def _normalize_arguments(words: Sequence[str]) -> list[str]:
             return ["--version"]
         case others:
             return others
+
+
+def _hiding_store(words: list[str]) -> list[str]:
+    """Keep the value of ``--store``, which may have a password, out of the variables of click's frames."""
+    if not any(word.startswith("--store") for word in words):
+        return words
+    from rpcnet._util.hidden import HiddenText  # noqa: PLC0415 - help does not need it
+
+    with_previous = zip(words, ["", *words], strict=False)
+    return [
+        HiddenText(word) if previous == "--store" or word.startswith("--store=") else word
+        for word, previous in with_previous
+    ]
 
 
 def _report(error: Exception) -> int:

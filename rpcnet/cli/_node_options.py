@@ -197,9 +197,11 @@ class NodeOptions(ByFields):
         services: Iterable[object] = (),
         middleware: Iterable[rpcnet.Middleware[rpcnet.ServerCall]] = (),
         client_middleware: Iterable[rpcnet.Middleware[rpcnet.ClientCall]] = (),
+        *,
+        store: str | None = None,
         **rpc: Any,
     ) -> rpcnet.Node:
-        """Create the node, with these services, middleware and fields of ``RpcConfig``.
+        """Create the node, with these services, middleware, store and fields of ``RpcConfig``.
 
         Raises:
             ConfigError: a setting is invalid; the message names it.
@@ -218,6 +220,7 @@ class NodeOptions(ByFields):
             client_middleware=client_middleware,
             security=security_of(self.cluster, self.ca, self.cert, self.key, self.gossip_keys),
             config=attrs.evolve(config, rpc=attrs.evolve(config.rpc, **rpc)),
+            store=store,
         )
 
 

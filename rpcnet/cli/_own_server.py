@@ -28,7 +28,7 @@ import rpcnet
 from rpcnet._assembly.node import NodeAssembly
 from rpcnet._assembly.server import ServerAssembly
 from rpcnet._net.security.identity import files_of, has_other_secret
-from rpcnet._net.variables import OF_ACCESS, SECRET_VARIABLE, cluster_from_environment
+from rpcnet._net.variables import OF_ACCESS, SECRET_VARIABLE, cluster_from_environment, read_variable
 from rpcnet._services.application import ApplicationConfigError, Server
 
 from ._node_options import NodeOptions, Profile
@@ -56,10 +56,11 @@ def check_own_server(
     if assembly is not None:
         in_effect = _in_effect(options, assembly)
         in_effect |= {name: value == getattr(assembly.config.rpc, name) for name, value in requests.rpc().items()}
+        in_effect["store"] = _has_store(assembly, context.params["store"])
 
     # Go through the options that the user has set, and then the other keys of the settings file, and the secret.
     unused = []
-    for name in (*attrs.fields_dict(NodeOptions), *attrs.fields_dict(RequestOptions)):
+    for name in (*attrs.fields_dict(NodeOptions), *attrs.fields_dict(RequestOptions), "store"):
         source = None if name in _OF_THE_COMMAND else source_of(context, name)
         if not source:
             continue
@@ -105,6 +106,13 @@ def _in_effect(options: NodeOptions, assembly: ServerAssembly) -> dict[str, bool
         distances = {profile: _distance(profile, assembly.config) for profile in Profile}
         matches["profile"] = distances[options.profile] == min(distances.values())
     return matches
+
+
+def _has_store(assembly: ServerAssembly, store: str | None) -> bool:
+    """Return whether the server will use a store. A server that was given no store reads the variable."""
+    if assembly._store_setting is None:
+        return store == read_variable("RPCNET_STORE")
+    return store == assembly._store_setting.reveal()
 
 
 def _distance(profile: Profile, config: rpcnet.NodeConfig) -> int:

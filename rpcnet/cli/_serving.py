@@ -59,7 +59,7 @@ from ._options import LOCAL, is_taken
 from ._outcomes import may_pass
 from ._running import ending_signals, in_background, started_in_background
 
-__all__ = ["LogLevel", "Server", "notify_service_manager", "run_until_signal", "serve"]
+__all__ = ["LogLevel", "Server", "is_ours", "notify_service_manager", "run_until_signal", "serve"]
 
 log = logging.getLogger("rpcnet.cli")
 _SLOW_START = 2.0
@@ -86,6 +86,7 @@ async def serve(
     shows_events: bool,
     metrics: str | None = None,
     exits_on_new_address: bool = False,
+    on_entered: Callable[[], None] | None = None,
 ) -> int:
     """Serve until SIGTERM or SIGINT, then drain.
 
@@ -96,6 +97,7 @@ async def serve(
         shows_events: print every event of the cluster too; requires a node.
         metrics: the TCP address for Prometheus, ``"host:port"``; None for no metrics.
         exits_on_new_address: also stop if the server is a node, and a restart would give it a better address.
+        on_entered: called when the server has been entered, before it is reported as ready.
 
     Returns:
         the exit code of the process.
@@ -106,7 +108,7 @@ async def serve(
         SystemExit: a signal handler of the application has raised it. It is raised here after the server has stopped.
     """
     start_default_log()
-    if _is_ours(server):
+    if is_ours(server):
         # Tell the node that a command runs it. It is then more patient with seeds that are still starting, for example.
         # `_assembly` is the private object that holds the parts of a node.
         assembly = server._assembly  # noqa: SLF001 - the command is part of the package
@@ -119,6 +121,7 @@ async def serve(
         # The first signal arrives in `signals`. It also starts the exit limit, which is extended by this argument.
         with ending_signals(drain_timeout + _extra_leave_seconds(server)) as signals:
             serving = _Serving(server, drain_timeout, output, shows_events, serve_metrics, exits_on_new_address)
+            serving.on_entered = on_entered
             async with (
                 in_background(output.run),
                 in_background(partial(serving.listen, signals)),
@@ -170,6 +173,7 @@ class _Serving(msgspec.Struct, eq=False):
     serve_metrics: Callable[..., Awaitable[None]] | None
     """The task that answers Prometheus; None without ``--metrics``."""
     exits_on_new_address: bool = False
+    on_entered: Callable[[], None] | None = None
     signal_exit: SignalExit = msgspec.field(default_factory=SignalExit)
     """Delays a ``sys.exit`` in a signal handler of the application until the server has stopped."""
     _scope: trio.CancelScope = msgspec.field(default_factory=trio.CancelScope)
@@ -219,6 +223,8 @@ class _Serving(msgspec.Struct, eq=False):
         with self._scope:
             async with in_background(self._notify_manager), metrics as url, self.server:
                 self._entered.set()
+                if self.on_entered is not None:
+                    self.on_entered()
                 await self._serve(url)
 
     async def _notify_manager(self) -> None:
@@ -228,7 +234,7 @@ class _Serving(msgspec.Struct, eq=False):
 
     def _wait_for_services(self) -> None:
         """Lift the time limit for the exit of the services, which may be saving their data."""
-        if _is_ours(self.server):
+        if is_ours(self.server):
             self.server._assembly.waits_for_services = True  # noqa: SLF001 - the command is part of the package
 
     async def _serve(self, metrics: str | None) -> None:
@@ -304,7 +310,7 @@ class _Serving(msgspec.Struct, eq=False):
     async def _drain(self) -> None:
         """Drain the server for at most ``drain_timeout``, and note whether all calls have finished."""
         self._is_drained = False
-        if _is_ours(self.server):
+        if is_ours(self.server):
             # The drain timeout counts from now, so the end of the block does not wait for calls a second time.
             self.server._assembly.begin_stop()  # noqa: SLF001 - the command is part of the package
         with trio.move_on_after(self.drain_timeout):
@@ -323,7 +329,7 @@ class _Serving(msgspec.Struct, eq=False):
     async def notify_starting(self) -> None:
         """Print that the services are still being entered, if that takes long."""
         await trio.sleep(_SLOW_START)
-        if _is_ours(self.server) and self.server.health.is_starting:
+        if is_ours(self.server) and self.server.health.is_starting:
             self._say("starting: live, but not ready until the services have started", "starting")
 
     def _notify_ready(self, metrics: str | None) -> None:
@@ -492,6 +498,6 @@ def _watchdog_interval() -> float:
     return int(microseconds) / 1e6 / 2
 
 
-def _is_ours(server: object) -> TypeGuard[rpcnet.Node | rpcnet.Server]:
+def is_ours(server: object) -> TypeGuard[rpcnet.Node | rpcnet.Server]:
     """Return whether an object is a node or a server. For a node, this does not import ``Server``."""
     return isinstance(server, rpcnet.Node) or isinstance(server, rpcnet.Server)  # noqa: SIM101

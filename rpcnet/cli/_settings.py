@@ -46,6 +46,7 @@ import rpcnet
 from rpcnet._net.addresses import check_setting
 from rpcnet._net.seeds.seeds import check_seed
 from rpcnet._net.variables import OF_ACCESS
+from rpcnet._util.hidden import HiddenText
 from rpcnet._util.text import decode_text
 
 from ._options import split_seeds
@@ -65,7 +66,7 @@ _LISTS = ("middleware", "client_middleware", "propagate_metadata", "log_metadata
 """The options that take a list of strings."""
 _OF_REQUESTS = ("access_log", "prefer_zone", "tracebacks", *_LISTS)
 """The options that affect how calls are made and served."""
-_OF_RUN = ("workers", "kill_after", "max_calls", "max_calls_jitter", "max_memory", *_OF_REQUESTS)
+_OF_RUN = ("store", "workers", "kill_after", "max_calls", "max_calls_jitter", "max_memory", *_OF_REQUESTS)
 """The options that only ``rpcnet run`` has."""
 _KNOWN = (*_OPTIONS, *_OF_RUN, "seeds", "tags", "arguments", *_OF_NODES, *_PARTS)
 """Every name that may occur at the top level of a file."""
@@ -197,11 +198,17 @@ class _File:
         except ValueError as error:
             raise rpcnet.ConfigError(f"{path}: {error}") from None
         self.settings = self._checked_names(written, _KNOWN)
+        if isinstance(self.settings.get("store"), str):  # A URL may have a password.
+            self.settings["store"] = HiddenText(self.settings["store"])
 
     def option(self, context: click.Context, name: str) -> Any:
         """Check the value of an option, and return it as text, as if it came from the command line."""
         if name in _LISTS:
             return self._strings(name)
+        if name == "store":
+            if not isinstance(self.settings[name], str):
+                self._refuse('store must be text in quotes, as in store = "state.db"', name)
+            return self.settings[name]
         value = str(self._single(self.settings[name], name))
         option = next((parameter for parameter in context.command.params if parameter.name == name), None)
         if name in _ADDRESSES:

@@ -110,6 +110,8 @@ def variables_read(context: click.Context, *, for_workers: bool = False) -> list
     for option in context.command.params:
         is_overridden = is_on_command_line(context, str(option.name))
         names += [name for name in _variables_of(option) if not is_overridden or name in MIDDLEWARE_VARIABLES]
+    if "RPCNET_STORE" in names and not for_workers and source_of(context, "store") is None:
+        names.remove("RPCNET_STORE")  # A node without a store reads this variable when it starts, after the import.
     uses_secret = source_of(context, "cert") is None
     if not uses_secret:
         return names

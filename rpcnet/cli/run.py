@@ -72,7 +72,15 @@ from ._request_options import (
 from ._running import receive_signals
 from ._serving import run_until_signal, serve
 from ._settings import keys_in
-from ._unused import source_of, variables_read, warn_of_other_variables, warn_of_unused_secret, warn_unused
+from ._store_option import StoreOption, warn_of_unused_store, without_store
+from ._unused import (
+    is_on_command_line,
+    source_of,
+    variables_read,
+    warn_of_other_variables,
+    warn_of_unused_secret,
+    warn_unused,
+)
 
 if sys.platform == "win32":
     import msvcrt
@@ -92,6 +100,7 @@ def run(
     application: _ApplicationArgument,
     words: Annotated[list[str] | None, argument(metavar="[NAME=VALUE]...", help="Arguments for APP.", nargs=-1)] = None,
     *,
+    store: StoreOption = None,  # `_serve` takes it from the context.
     middleware: MiddlewareOption = None,
     client_middleware: ClientMiddlewareOption = None,
     propagate_metadata: PropagateMetadataOption = None,
@@ -125,7 +134,7 @@ def run(
     --reload is for development, and needs the extra [reload].
     """
     if reload:
-        _restart_on_changes()  # This ends the command.
+        _restart_on_changes(store if is_on_command_line(context, "store") else None)  # This ends the command.
     if ends_with is not None:  # This process is the child of a command with `--reload`; see `_Supervisor`.
         _end_with(ends_with)
     source = ArgumentSource(options.file, words)  # This has the application's arguments, and rereads them at a reload.
@@ -236,7 +245,7 @@ async def _serve(
         for pool in created:
             if isinstance(pool, rpcnet.ProcessPool):
                 pool._read_variables = variables_read(context, for_workers=True)  # noqa: SLF001 - private only for users
-        server: Server = options.node(created, *middleware_lists, **requests.rpc())
+        server: Server = options.node(created, *middleware_lists, store=context.params["store"], **requests.rpc())
         warn_of_unused_secret(context)
         warn_of_other_variables(context, reads=["RPCNET_NODE"])  # No option reads it, but health probes need it.
     else:
@@ -251,11 +260,12 @@ async def _serve(
     # `run_until_signal` has applied --log-level. So if the level differs now, the application has set another.
     if options.log_level is not None and logging.getLevelName(logging.root.level) != options.log_level.name:
         warn_unused(str(source_of(context, "log_level")), f"{application} sets the level of the root logger itself")
-    return await _serve_with_reloads(server, options, source, has_workers=has_workers)
+    check_store = partial(warn_of_unused_store, context, application, server)
+    return await _serve_with_reloads(server, options, source, has_workers=has_workers, on_entered=check_store)
 
 
 async def _serve_with_reloads(
-    server: Server, options: NodeOptions, source: ArgumentSource, *, has_workers: bool
+    server: Server, options: NodeOptions, source: ArgumentSource, *, has_workers: bool, on_entered: Callable[[], None]
 ) -> int:
     """Connect SIGHUP and ``rpcnet reload`` to the worker processes, and serve. Return the exit code."""
     # A server of the application's own class may lack these attributes.
@@ -276,6 +286,7 @@ async def _serve_with_reloads(
             metrics=options.metrics,
             shows_events=False,
             exits_on_new_address=options.exit_on_new_address,
+            on_entered=on_entered,
         )
 
 
@@ -306,10 +317,16 @@ _FILE_CHANGED = 0
 """A byte in the pipe to the child: the next SIGTERM comes from a changed file. Any other byte is a signal's number."""
 
 
-def _restart_on_changes() -> None:
-    """Watch the files, and run the same command without ``--reload`` in a child process, until a signal arrives."""
+def _restart_on_changes(store: str | None) -> None:
+    """Watch the files, and run the same command without ``--reload`` in a child process, until a signal arrives.
+
+    ``store`` is the value of ``--store``, if that option is on the command line.
+    """
     release_hangup()  # `__main__.py` holds SIGHUP back for a node's reload, but this process will run no node.
     arguments = [word for word in sys.argv[1:] if word != "--reload"]
+    if store is not None:  # Other users can read the command line of the child, and a URL may have a password.
+        arguments = without_store(arguments)
+        os.environ["RPCNET_STORE"] = store
     run_until_signal(partial(_run_and_reload, arguments))
 
 

@@ -64,6 +64,7 @@ VALUES = {
     "tracebacks": "true",
     "exit_on_new_address": "true",
     "cluster": "prod",
+    "store": "state.db",
     "prefer_zone": "eu",
     "ca": "ca.pem",
     "cert": "cert.pem",
@@ -135,6 +136,7 @@ def describe(value):
     match value:
         case rpcnet.Node() | rpcnet.Server():
             names = ("_given_name", "_bind", "_advertise", "_seeds", "tags", "config", "_security", "pools")
+            names += ("_store_setting",)
             layers = [value._assembly.table._middleware, getattr(value._assembly, "client_middleware", ())]
             cluster = (value._assembly._security or rpcnet.Security.default()).cluster
             value = [logging.root.level, layers, cluster, *(getattr(value._assembly, name, None) for name in names)]

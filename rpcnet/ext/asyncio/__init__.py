@@ -50,6 +50,7 @@ from rpcnet._asyncio.views import call, passed, shown
 from rpcnet._clients.scatter.function import is_function, name_of
 from rpcnet._clients.scatter.scatter import awaitable_of
 from rpcnet._util.concurrency.threads import in_asyncio_task
+from rpcnet._util.hidden import HiddenText
 
 __all__ = [
     "ClusterClient",
@@ -71,6 +72,8 @@ def _block[**P, T](opener: Callable[P, AbstractAsyncContextManager[T]]) -> Calla
 
     @functools.wraps(opener, updated=())
     def open_block(*args: P.args, **kwargs: P.kwargs) -> AbstractAsyncContextManager[T]:
+        if isinstance(store := kwargs.get("store"), str):  # A URL may have a password, which no frame may show.
+            store = kwargs["store"] = HiddenText(store)
         running_loop()  # Outside of asyncio, this raises an error that says what to use instead.
         # `BridgedBlock` enters the context manager in Trio. `shown` wraps the object that the manager yields, so that
         # asyncio can await its methods.
