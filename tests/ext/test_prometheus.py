@@ -99,6 +99,41 @@ def test_calls_are_counted_on_both_sides_by_method_and_status() -> None:
     assert parsed(seen[1])["rpcnet_client_calls_begun_total",] == 5
 
 
+@rpcnet.service
+class Notes:
+    @rpcnet.stored("notes")
+    def notes(self, user: str) -> list[str]:
+        return []
+
+    @rpcnet.rpc
+    async def add(self, user: str, note: str) -> None:
+        async with self.notes(user) as notes:
+            notes.append(note)
+
+
+@pytest.mark.parametrize("kind", [rpcnet.Node, rpcnet.Server])
+async def test_the_counters_of_the_store_are_exported(kind, tmp_path) -> None:
+    async with (
+        kind(services=[Notes()], store=tmp_path / "notes.db") as server,
+        rpcnet.connect(server.address) as client,
+    ):
+        for user in ("ann", "ann", "bob"):
+            await client.stub(Notes).add(user, "x" * 1000)
+        values = parsed(scraped(Exporter(server)))
+        counted = server.statistics().store
+    assert values["rpcnet_store_commits_total",] == values["rpcnet_store_written_rows_total",] == 3
+    assert 4000 < values["rpcnet_store_written_bytes_total",] < 4100
+    assert values["rpcnet_store_commit_seconds_total",] == counted.commit_seconds > 0
+    assert values["rpcnet_store_read_rows_total",] == counted.rows_read >= 2
+    assert values["rpcnet_store_conflicts_total",] == values["rpcnet_store_failures_total",] == 0
+    assert values["rpcnet_loaded_items", "notes", "Notes"] == 2
+
+
+async def test_a_server_without_stored_values_has_no_samples_of_a_store() -> None:
+    async with rpcnet.Server([Till()]) as server:
+        assert [name for name, *_ in parsed(scraped(Exporter(server))) if name.startswith("rpcnet_store_")] == []
+
+
 @pytest.mark.slow
 def test_the_number_of_series_does_not_depend_on_the_cluster_size() -> None:
     def series(others: int) -> set[tuple[str, ...]]:

@@ -183,12 +183,21 @@ def _process_calls(statistics: Statistics) -> Reading:
 
 
 def _of_loaded(name: str, field: str, description: str) -> Metric[Statistics]:
-    """Define a metric for one field in the statistics of ``@loaded`` methods, which cache values such as models."""
+    """Define a metric for one field in the statistics of the methods with ``@loaded`` or ``@stored``."""
 
     def read(statistics: Statistics) -> Reading:
         return [(_method(method), getattr(loaded, field)) for method, loaded in statistics.loaded.items()]
 
     return Metric(f"rpcnet_loaded_{name}", description, read, ("service", "method"))
+
+
+def _of_store(name: str, field: str, description: str) -> Metric[Statistics]:
+    """Define a metric for one field in the statistics of the store. It has no sample without stored values."""
+
+    def read(statistics: Statistics) -> Reading:
+        return [] if statistics.store is None else [((), getattr(statistics.store, field))]
+
+    return Metric(f"rpcnet_store_{name}", description, read)
 
 
 COMMON: tuple[Metric[Statistics], ...] = (
@@ -235,16 +244,26 @@ COMMON: tuple[Metric[Statistics], ...] = (
         ("service", "method"),
         SHORT_DURATIONS,
     ),
-    _of_loaded("hits_total", "hits", "Uses of a method with @loaded that found their value open."),
-    _of_loaded("loads_total", "loads", "Values that were opened."),
+    _of_loaded("hits_total", "hits", "Uses of a method with @loaded or @stored that found their value in memory."),
+    _of_loaded("loads_total", "loads", "Values that a method with @loaded has opened."),
     _of_loaded("failures_total", "failures", "Loads that failed."),
-    _of_loaded("evictions_total", "evictions", "Values that were closed to make room, or after idle_timeout."),
+    _of_loaded("evictions_total", "evictions", "Values that left the memory to make room, or after idle_timeout."),
     _of_loaded("load_seconds_total", "load_seconds", "Time that loads have taken."),
-    _of_loaded("items", "items", "Values that are open, or are being opened or closed."),
-    _of_loaded("waiting", "waiting", "Uses that wait for a load, for room, or for an exclusive value."),
-    _of_loaded("handovers_total", "handovers", "Exclusive values that were closed for another process."),
-    _of_loaded("waits_total", "waits", "Uses of exclusive values that could not begin immediately."),
-    _of_loaded("failed_saves_total", "failed_saves", "Saves of exclusive values that raised an error."),
+    _of_loaded("items", "items", "Values that are open, or are being opened or closed, and stored keys in memory."),
+    _of_loaded("waiting", "waiting", "Uses that wait for a load, for room, or for an exclusive or stored value."),
+    _of_loaded("handovers_total", "handovers", "Keys of exclusive or stored values that passed to another process."),
+    _of_loaded("waits_total", "waits", "Uses of exclusive or stored values that could not begin immediately."),
+    _of_loaded("failed_saves_total", "failed_saves", "Blocks of exclusive values whose save has failed."),
+    _of_store("commits_total", "commits", "Transactions that have written rows; concurrent blocks share one."),
+    _of_store("commit_seconds_total", "commit_seconds", "Time that these transactions have taken."),
+    _of_store("written_rows_total", "rows_written", "Rows that these transactions have written or deleted."),
+    _of_store("written_bytes_total", "bytes_written", "Size of the values in these rows."),
+    _of_store("read_rows_total", "rows_read", "Rows that were read, or whose version was confirmed."),
+    _of_store("conflicts_total", "conflicts", "Writes and confirmations refused because the row had changed."),
+    _of_store("failures_total", "failures", "Requests to the store that have failed or timed out."),
+    _of_store("alarms_total", "alarms", "Alarms that have run, and whose changes were committed."),
+    _of_store("alarm_delay_seconds_total", "alarm_delay_seconds", "Time by which these alarms have begun late."),
+    _of_store("failed_alarms_total", "failed_alarms", "Attempts to run an alarm that failed or were cancelled."),
     Metric(
         "rpcnet_server_calls_in_flight",
         "Calls that are waiting or running here, without those that only watch the node.",
