@@ -78,6 +78,18 @@ install_packages() {
     done
 }
 
+# install_postgresql: install the programs of the server, which tests start by themselves. Debian would also create a
+# cluster of databases and start it, unless its settings forbid that during the installation.
+has_postgresql() { command -v initdb >/dev/null || compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null; }
+install_postgresql() {
+    local setting=/etc/postgresql-common/createcluster.d/rpcnet-tests.conf
+    if has_postgresql; then return; fi
+    can_install || { echo "postgresql could not be installed"; return 0; }
+    mkdir -p "${setting%/*}" && echo "create_main_cluster = false" >"$setting" || return
+    install_packages --no-install-recommends initdb:postgresql
+    rm "$setting"
+}
+
 # unpack_programs PATH:PACKAGE...: the same for packages that would start a server; only the program is taken from them.
 unpack_programs() {
     local needed path package name

@@ -210,7 +210,16 @@ def tracked(*patterns):
 
 def test_the_marked_tests_of_each_file_belong_to_one_step(run, tmp_path):
     script = (ROOT / ".ci/release").read_text("utf-8")
-    needed = {"cargo", "go", "micromamba", "ls", "unshare", "true", *re.findall(r"[ /]([\w.-]+):[a-z]", script)}
+    needed = {
+        "cargo",
+        "go",
+        "initdb",
+        "micromamba",
+        "ls",
+        "unshare",
+        "true",
+        *re.findall(r"[ /]([\w.-]+):[a-z]", script),
+    }
     for program in needed - set(PROGRAMS):
         (tmp_path / "bin" / program).symlink_to(shutil.which("true"))
     (tmp_path / "Makefile").write_text("test-all:\n\t$(info pytest $(ARGS))\n.DEFAULT:\n\t@true\n")

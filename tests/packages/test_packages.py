@@ -40,6 +40,7 @@ EXTRAS = {
     "async def main():\n    async with rpc.Node('a'): pass\nasyncio.run(main())",
     "dns": "import rpcnet\nrpcnet.Node('a', seeds=['dns://members:7946'])",
     "mdns": "from rpcnet.ext.mdns import LocalNetwork\nLocalNetwork('shop')",
+    "postgresql": "import rpcnet._store.postgresql",
     "numpy": "import numpy",
     "arrow": "import rpcnet._dataframes.arrow_tables",
     "pandas": "import rpcnet._dataframes.pandas_frames",
