@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import tempfile
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psycopg
@@ -23,6 +24,12 @@ def _programs():
     on_path = shutil.which("initdb")
     found = [on_path] if on_path else sorted(glob.glob("/usr/lib/postgresql/*/bin/initdb"))  # noqa: PTH207
     return Path(found[-1]).resolve().parent if found else None
+
+
+def _send(pids, number):
+    for pid in pids:
+        with suppress(ProcessLookupError):  # Its connection has been closed meanwhile.
+            os.kill(pid, number)
 
 
 class PostgreSQLServer:
@@ -49,7 +56,7 @@ class PostgreSQLServer:
         return self
 
     def __exit__(self, *error):
-        if (self.directory / "data" / "postmaster.pid").exists():
+        if self.is_running:
             os.kill(self.pid, signal.SIGCONT)
             self.stop("immediate")
         shutil.rmtree(self.directory)
@@ -70,12 +77,34 @@ class PostgreSQLServer:
         """Stop the server. With the mode "immediate", its next start has to recover as after a crash."""
         self._run("pg_ctl", "stop", "--pgdata=data", "--wait", f"--mode={mode}")
 
+    @contextmanager
+    def paused(self):
+        """Freeze all processes of the server. Its port still accepts connections, but nothing answers."""
+        with psycopg.connect(self.url()) as connection:
+            children = [pid for (pid,) in connection.execute("SELECT pid FROM pg_stat_activity")]
+            pids = [self.pid, *(pid for pid in children if pid != connection.info.backend_pid)]
+        try:
+            _send(pids, signal.SIGSTOP)
+            yield
+        finally:
+            _send(pids, signal.SIGCONT)
+
+    @property
+    def is_running(self):
+        return (self.directory / "data" / "postmaster.pid").exists()
+
     @property
     def pid(self):
         return int((self.directory / "data" / "postmaster.pid").read_text().split()[0])
 
     def url(self, database="postgres"):
         return f"postgresql://rpcnet:{PASSWORD}@127.0.0.1:{self.port}/{database}"
+
+    def dump(self):
+        """Return the default database as plain SQL, without the commands that only psql understands."""
+        self._run("pg_dump", "--inserts", "--no-owner", self.url())
+        lines = (self.directory / "output").read_text("utf-8").splitlines(keepends=True)
+        return "".join(line for line in lines if line.strip() and not line.startswith(("\\", "--")))
 
     def new_database(self):
         """Create an empty database, and return its URL."""

@@ -87,6 +87,23 @@ class Shop:
         await trio.sleep_forever()
 
 
+@rpcnet.service
+class Carts:
+    def __init__(self) -> None:
+        log.warning("created")
+
+    @rpcnet.stored("carts")
+    def cart(self, user: str) -> list[str]:
+        return []
+
+    @rpcnet.rpc(key="user")
+    async def add(self, user: str) -> int:
+        async with self.cart(user) as cart:
+            log.warning("called")
+            cart.append("tea")
+        return os.getpid()
+
+
 logging.setLogRecordFactory(record_with_stack)
 logging.getLogger("rpcnet").setLevel(logging.DEBUG)
 signal.signal(signal.SIGUSR1, write_all_frames)

@@ -1,5 +1,6 @@
 """No repr, log, error or variable of a stack shows a credential: known ones are planted, and everything is searched."""
 
+import asyncio
 import base64
 import contextlib
 import logging
@@ -16,12 +17,17 @@ from random import Random
 
 import httpx
 import pytest
+import trio
 from _peer import PATIENCE
 from _stacks import lines_with, text_of_error, text_of_record
 from click.testing import CliRunner
 
 import rpcnet
+import rpcnet.ext.asyncio
 from _pki import Files, root
+from _ports import free_port
+from _postgresql import PASSWORD as STORE_PASSWORD
+from _postgresql import PostgreSQLServer
 from rpcnet._net import variables
 from rpcnet._net.relay.dialling import open_tunnel
 from rpcnet._net.relay.frames import TunnelError
@@ -41,7 +47,16 @@ AUTHORITY = root()
 LEAF = AUTHORITY.leaf("a", cluster="rpcnet")
 PEM = LEAF.key_pem().decode()
 PLANTED = [
-    *(SECRET, TOKEN, PASSWORD, f"me:{PASSWORD}", KEY, PEM.splitlines()[1][:30], LEAF.key.private_bytes_raw()),
+    *(
+        SECRET,
+        TOKEN,
+        PASSWORD,
+        STORE_PASSWORD,
+        f"me:{PASSWORD}",
+        KEY,
+        PEM.splitlines()[1][:30],
+        LEAF.key.private_bytes_raw(),
+    ),
     *(derive_key(SECRET.encode(), "rpcnet", purpose, 32) for purpose in ("gossip key", "certificate authority")),
 ]
 
@@ -85,6 +100,9 @@ MISTAKES = {
     "bytes for a path": lambda files: rpcnet.Security.files(ca=files.ca, cert=files.cert, key=PEM.encode()),
     "gateway": lambda _: Gateway(["Shop"], token=TOKEN, origins=["?"]),
     "dashboard": lambda _: rpcnet.Node(dashboard="127.0.0.1:0"),
+    "node with a store": lambda _: rpcnet.Node(bind="?", store=f"postgresql://me:{PASSWORD}@127.0.0.1/shop"),
+    "server with a store": lambda _: rpcnet.Server([], bind="?", store=f"postgresql://me:{PASSWORD}@127.0.0.1/shop"),
+    "bytes for a store": lambda _: rpcnet.Node(store=f"postgresql://me:{PASSWORD}@127.0.0.1/shop".encode()),
     "pool": lambda _: rpcnet.ProcessPool("shop:Shop", arguments={"password": PASSWORD}, workers=0),
 }
 
@@ -143,6 +161,75 @@ async def test_the_password_of_a_proxy(scheme, monkeypatch):
         with pytest.raises(TunnelError, match=r"proxy|PROXY") as raised:
             await open_tunnel(check_relay("seeds", "ws://relay.test"), security, "a", RealEnvironment())
     assert lines_with(PLANTED, text_of_error(raised.value)) == []
+
+
+@rpcnet.service
+class Notes:
+    @rpcnet.stored("notes")
+    def notes(self, user: str) -> list[str]:
+        return []
+
+    @rpcnet.rpc
+    async def count(self, user: str) -> int:
+        return len(await self.notes(user).get() or ())
+
+
+WRONG_URLS = [
+    "postgresql://me:{password}@{host}/shop",
+    "postgresql://{host}/shop?password={password}",
+    "postgresql://{host}/shop?pasword={password}",
+    "postgresql://{host}/shop&password={password}",
+    "postgresql://me:a@{password}@{host}/shop",
+    "postgresql://me:a?b@{password}@{host}/shop",
+    "postgresql://me:1/{password}@{host}/shop",
+    "postgresql://me:{password}%zz@{host}/shop",
+    "postgresql://me:{password}%ff@{host}/shop",
+    "postgresql://me:{password} a@{host}/shop",
+    "postgresql://me:{password}\udcff@{host}/shop",
+    "postgresql://me:{password}@[{host}/shop",
+    "postgresql://me:{password}/shop",
+    "postgresql:/me:{password}@{host}/shop",
+    "postgresql+psycopg://me:{password}@{host}/shop",
+    "me:{password}@{host}/shop",
+    "dbname=shop password={password}",
+]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("form", WRONG_URLS, ids=ascii)
+def test_the_password_in_a_wrong_url_of_a_store(form, logged, monkeypatch, tmp_path):
+    async def start():
+        async with rpcnet.Node(services=[Notes()], store=url):
+            pass
+
+    port = free_port()  # Nothing listens there.
+    monkeypatch.setenv("PGHOSTADDR", "127.0.0.1")  # Whatever libpq takes for the host, it looks up no name.
+    monkeypatch.setenv("PGPORT", str(port))
+    monkeypatch.chdir(tmp_path)
+    url = form.format(password=PASSWORD, host=f"127.0.0.1:{port}")
+    with pytest.raises(rpcnet.ConfigError, match="store") as raised:
+        trio.run(start)
+    assert lines_with(PLANTED, text_of_error(raised.value)) == []
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("kind", ["Node", "Server"])
+def test_the_password_of_a_store_in_an_asyncio_program(kind):
+    async def start():
+        url = f"postgresql://me:{PASSWORD}@127.0.0.1:{free_port()}/shop"
+        async with getattr(rpcnet.ext.asyncio, kind)(services=[Notes()], store=url):
+            pass
+
+    with pytest.raises(rpcnet.ConfigError, match="cannot be used") as raised:
+        asyncio.run(start())
+    assert lines_with(PLANTED, text_of_error(raised.value)) == []
+
+
+def test_the_help_does_not_show_the_store_from_the_environment(monkeypatch):
+    monkeypatch.setenv("RPCNET_STORE", f"postgresql://me:{PASSWORD}@127.0.0.1/shop")
+    text = CliRunner().invoke(app, ["run", "--help"]).stdout
+    assert "RPCNET_STORE" in text
+    assert lines_with(PLANTED, text) == []
 
 
 def eventually(find):
@@ -222,5 +309,43 @@ def test_a_node_a_worker_process_a_client_the_gateway_and_the_relay(tmp_path, fi
     text = site.text() + text_of_error(raised.value)
     assert "_stack_reporter.py, pid: self = " in text
     assert ("event of Sentry" in text) == bool(find_spec("sentry_sdk"))
+    shown = lines_with(PLANTED, text)
+    assert not shown, "\n".join(shown)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("source", "has_workers"),
+    [
+        ("option", False),
+        ("file", True),
+        *(
+            pytest.param(*case, marks=pytest.mark.release)
+            for case in [("option", True), ("file", False), ("variable", False), ("variable", True)]
+        ),
+    ],
+)
+def test_the_password_of_a_store_that_works_and_then_fails(tmp_path, source, has_workers):
+    settings = tmp_path / "shop.toml"
+    with PostgreSQLServer() as database, Site(tmp_path / "reports", {"RPCNET_SECRET": SECRET}) as site:
+        url = database.url()
+        settings.write_text("workers = 1\n" * has_workers + f'store = "{url}"\n' * (source == "file"))
+        words = ["--store", url] if source == "option" else []
+        environment = {"RPCNET_STORE": url} if source == "variable" else {}
+        node = site.start("run", "_stack_reporter:Carts", "--config", str(settings), *words, **environment)
+        with connect_cluster([node], security=rpcnet.Security.shared_secret(SECRET), timeout=PATIENCE) as cluster:
+            if has_workers:
+                settings.write_text(f'workers = 1\nstore = "{url}?sslmode=disable"\n')
+                cluster.stub(rpcnet.Admin).reload(wait=True)
+                assert "the change of store has no effect until a restart" in site.text()
+            worker = cluster.call("Carts.add", "ann")
+            database.stop()
+            with pytest.raises(rpcnet.Unavailable) as raised:
+                cluster.call("Carts.add", "ann")
+            report = cluster.stub(rpcnet.Admin).info()
+        site.report_all_frames(worker)
+        command_line = Path(f"/proc/{worker}/cmdline").read_text() if has_workers and sys.platform == "linux" else ""
+    text = "\n".join([site.text(), text_of_error(raised.value), repr(report), command_line])
+    assert f"the store postgresql://127.0.0.1:{database.port}/postgres has failed" in text
     shown = lines_with(PLANTED, text)
     assert not shown, "\n".join(shown)
