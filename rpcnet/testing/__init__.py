@@ -65,8 +65,10 @@ from ._schedules import (
     Hold,
     Lag,
     Loss,
+    LostCommitAnswers,
     Reordering,
     SlowLink,
+    StoreOutage,
 )
 from ._watchdog import ScenarioStuck
 
@@ -95,6 +97,7 @@ __all__ = [
     "LinkSettings",
     "LocalCluster",
     "Loss",
+    "LostCommitAnswers",
     "Message",
     "NotDeterministic",
     "NotLinearizable",
@@ -114,6 +117,7 @@ __all__ = [
     "SimulatedNode",
     "SimulationResult",
     "SlowLink",
+    "StoreOutage",
     "Trace",
     "TraceEntry",
     "UpdateTags",

@@ -32,6 +32,7 @@ __all__ = [
     "check_node",
     "hosts_of",
     "names_of",
+    "nodes_of",
     "records_of",
 ]
 
@@ -63,6 +64,23 @@ def check_node(node: object, network: MemoryNetwork, what: str) -> None:
         raise ConfigError(f"{what}: {node!r}: must be a node of this cluster, as start() returns it")
     if node.environment.network is not network:
         raise ConfigError(f"{what}: {node.name} is a node of another run: must be one of this cluster")
+
+
+def nodes_of(
+    given: object, nodes: Sequence[SimulatedNode], network: MemoryNetwork, what: str
+) -> Sequence[SimulatedNode]:
+    """Convert an argument that is one node or several to a sequence.
+
+    Raises:
+        ConfigError: one of them is not a node of this run.
+    """
+    is_collection = isinstance(given, Iterable) and not isinstance(given, str)
+    chosen: list[Any] = list(cast("Iterable[Any]", given)) if is_collection else [given]
+    for node in chosen:
+        check_node(node, network, what)
+    if isinstance(given, AbstractSet):
+        chosen.sort(key=lambda node: _sort_key(node, nodes))
+    return chosen
 
 
 def hosts_of(

@@ -63,6 +63,7 @@ from rpcnet._simulator.membership.scenario import (
 )
 from rpcnet._simulator.net.latency import AnyLatency, Latency
 from rpcnet._simulator.net.memory import MemoryNetwork
+from rpcnet._simulator.net.memory_store import STORE_STATES, is_failure_of_store
 from rpcnet._simulator.traces.fields import HostChange
 from rpcnet._simulator.traces.recorder import Recorder
 from rpcnet._tasks.channels.proofs import PROOF_PATIENCE, await_proof
@@ -73,7 +74,7 @@ from rpcnet.node import Node
 
 from ._arguments import check_call, check_node
 from ._network_faults import NetworkFaults
-from ._nodes import Job, NodeToCome, SimulatedNode, differs
+from ._nodes import Job, NodeToCome, SimulatedNode, differs, unknown_services
 from ._processes import RETRY_INTERVAL, Processes
 from ._programs import ProgramEnvironment
 from ._schedules import (
@@ -85,8 +86,10 @@ from ._schedules import (
     Hold,
     Lag,
     Loss,
+    LostCommitAnswers,
     Reordering,
     SlowLink,
+    StoreOutage,
     end_of,
 )
 from ._virtual import simulated_security
@@ -213,9 +216,9 @@ class SimulatedCluster(Processes, NetworkFaults):
         The program opens its own nodes, servers or clients, whose default security is that of the cluster. It has
         virtual time and seeded randomness. An undeclared exception in it or in its handlers fails the run.
 
-        While a schedule plays, a program that raises ``JoinError`` is restarted after a second. The handle's ``node``
-        is the first node that the program opens, which may not have joined yet. For an asyncio program too, it is the
-        Trio ``Node``. Of a ``ThreadPoolExecutor``, only ``max_workers`` has an effect.
+        While a schedule plays, a program that raises ``JoinError`` or cannot reach its store is restarted after a
+        second. The handle's ``node`` is the first node that the program opens, which may not have joined yet. For an
+        asyncio program too, it is the Trio ``Node``. Of a ``ThreadPoolExecutor``, only ``max_workers`` has an effect.
 
         Args:
             program: an async function. :meth:`bounce` calls it again.
@@ -384,7 +387,8 @@ class SimulatedCluster(Processes, NetworkFaults):
         strongest applies. If this call is cancelled, active faults end, and nodes that are down stay down.
 
         Raises:
-            ConfigError: it is not a schedule, or it refers to more nodes than there are.
+            ConfigError: it is not a schedule, or it refers to more nodes than there are, or a restarting node cannot
+                use its store, although all faults were over.
             JoinError: a restarting node reached no seed, although all faults were over.
         """
         self._check_goes_on()
@@ -485,7 +489,8 @@ class SimulatedCluster(Processes, NetworkFaults):
             if differs(node, expected[node]):
                 last_dissenter[:] = [node]
                 return False
-        return True
+        members = [node.node for node in expected]
+        return not any(unknown_services(member, members) for member in members)
 
     def _expected(self) -> dict[SimulatedNode, dict[str, str]]:
         """Return for each member the nodes that it should see as alive, as a mapping from id to name."""
@@ -512,9 +517,12 @@ class SimulatedCluster(Processes, NetworkFaults):
     def _disagreements(self) -> list[str]:
         """Return a line for each node that keeps the cluster from converging."""
         lines = [f"{node.name} has not joined" for node in self._joining()]
-        for node, expected in self._expected().items():
+        members = self._expected()
+        for node, expected in members.items():
             if difference := differs(node, expected):
                 lines.append(difference)
+            elif names := unknown_services(node.node, [member.node for member in members]):
+                lines.append(f"{node.name} does not know the services of {names}")
         return lines
 
 
@@ -564,7 +572,7 @@ class ActiveFaults:
       50 % while the first fault lasts, and it is 20 % afterwards.
     * If the scenario itself changes the setting meanwhile, its value is kept.
     * A pause affects a process: if that process is killed meanwhile, its successor is not paused. Lag, clock drift and
-      faults of links affect the host, so they survive a restart.
+      faults of links and of the store affect the host, so they survive a restart.
     * Cuts of links are collected and applied together, so that a partition takes two lines in the trace instead of one
       line per link.
 
@@ -605,6 +613,21 @@ class ActiveFaults:
                     value=round(rate, _DIGITS),
                     strength=abs,
                 )
+
+    def begin_on_store(self, fault: StoreOutage | LostCommitAnswers, node: SimulatedNode) -> End:
+        """Begin a fault of the store for one node, and return the function that ends it."""
+        match fault:
+            case StoreOutage(hangs=hangs):
+                state = "hung" if hangs else "down"
+            case LostCommitAnswers():
+                state = "lossy"
+        return self._begin(
+            ("store", node),
+            lambda: node.environment.stores.state,
+            partial(self._cluster.set_store, node),
+            value=state,
+            strength=STORE_STATES.index,
+        )
 
     def begin_on_link(
         self,
@@ -738,16 +761,16 @@ class _Player:
 
     * Faults are applied through the public methods of the cluster, so the trace shows them. If several steps have the
       same time, faults end before others begin, and otherwise the order of the schedule applies.
-    * A fault of a node that is down has no effect other than an entry in the trace. After ``HostGone``, the host stays
-      down whatever restarts are scheduled.
-    * A restarting node that reaches no seed tries again, as under a process manager, until all faults are over. While
-      no node is running, one node restarts before the others, so that the others find a seed.
+    * A fault of a node that is down has no effect other than an entry in the trace, but faults of links and of the
+      store apply. After ``HostGone``, the host stays down whatever restarts are scheduled.
+    * A restarting node that reaches no seed, or not its store, tries again, as under a process manager, until all
+      faults are over. While no node is running, one node restarts before the others, so that the others find a seed.
     """
 
     def __init__(
         self, cluster: SimulatedCluster, active: ActiveFaults, schedule: FaultSchedule, nursery: trio.Nursery
     ) -> None:
-        self.failure: JoinError | None = None
+        self.failure: JoinError | ConfigError | None = None
         """The error of a node that could not restart even after all faults were over."""
         self._cluster = cluster
         self._active = active
@@ -820,6 +843,8 @@ class _Player:
             case Pause() | Lag() | ClockDrift():
                 if not self._skip_if_down(nodes[fault.node], fault):
                     self._plan_end(index, end_of(fault), [self._active.begin(fault, nodes[fault.node])])
+            case StoreOutage() | LostCommitAnswers():
+                self._plan_end(index, end_of(fault), [self._active.begin_on_store(fault, nodes[fault.node])])
             case Partition():
                 self._plan_end(index, end_of(fault), self._begin_partition(fault))
             case _:
@@ -904,18 +929,21 @@ class _Player:
     # --- restarting
 
     async def _start_again(self, node: SimulatedNode, at: float, *, wipe: bool = False) -> None:
-        """Restart a node at the given time. If it reaches no seed, retry until the schedule is over."""
+        """Restart a node at the given time. If it reaches no seed or no store, retry until the schedule is over."""
         times_ended = self._times_ended[node]
         await trio.sleep_until(self._begun + at)
         while node not in self._gone:
             attempt_began = trio.current_time()
             try:
                 await self._start(node, wipe=wipe)
-            except JoinError as error:
+            except (JoinError, ConfigError) as error:
+                lacks_store = is_failure_of_store(error)
+                if not (lacks_store or isinstance(error, JoinError)):
+                    raise
                 if attempt_began >= self._begun + self._schedule.end:
                     self.failure = error  # All faults were over when this attempt began, so they cannot explain it.
                     return
-                self._note(node, "reaches no seed and ends", HostChange("leave"))
+                self._note(node, f"reaches no {'store' if lacks_store else 'seed'} and ends", HostChange("leave"))
                 await trio.sleep(RETRY_INTERVAL)
             except trio.BrokenResourceError:
                 if self._times_ended[node] == times_ended:

@@ -1,4 +1,4 @@
-"""The methods of ``SimulatedCluster`` that disturb a host: pauses, lag, wrong clocks and failing disks.
+"""The methods of ``SimulatedCluster`` that disturb a host: pauses, lag, wrong clocks, failing disks and stores.
 
 A simulated host runs one *process* at a time: the tree of Trio tasks of one node. A restart of the node replaces that
 process. ``node.task`` is the root of the tree.
@@ -9,23 +9,27 @@ To pause a process, the scheduler's queue *freezes* its tasks, which means that 
 The rules of this file:
 
 * A pause ends with its process: a node that crashes while it is paused runs normally after its restart. Lag, a wrong
-  clock and a failing disk belong to the host, so they survive a restart.
+  clock, a failing disk and an outage of the store belong to the host, so they survive a restart.
 * An invalid argument raises a ConfigError before anything is changed or recorded in the trace.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from collections.abc import Set as AbstractSet
 from random import Random
 
 import trio
 
 from rpcnet._simulator.net.latency import AnyLatency, as_latency
 from rpcnet._simulator.net.memory import MemoryNetwork
+from rpcnet._simulator.net.memory_store import STORE_STATES, StoreState
 from rpcnet._simulator.traces.fields import HostChange
 from rpcnet._simulator.traces.recorder import Recorder
 from rpcnet._util.checks import check_number
+from rpcnet.errors import ConfigError
 
-from ._arguments import check_node
+from ._arguments import check_node, nodes_of
 from ._cluster_state import ClusterState
 from ._nodes import SimulatedNode, simulated_environment
 from ._pausing import LAG, FreezableQueue, lag
@@ -178,3 +182,43 @@ class HostFaults(ClusterState):
         self._note_fault(node.name, f"disk is {state}")
         node.disk.is_full = full
         node.disk.is_broken = broken
+
+    # --- the store
+
+    def set_store(
+        self, nodes: SimulatedNode | Sequence[SimulatedNode] | AbstractSet[SimulatedNode] | None, state: StoreState
+    ) -> None:
+        """Begin or end an outage of the store of ``@rpcnet.stored``. The store keeps its data.
+
+        Args:
+            nodes: the nodes that are affected; None for every host, including the hosts that start later.
+            state: ``"down"`` lets requests fail without an effect. ``"hung"`` holds them back, so that they time out,
+                and delivers them within a second after the outage, even if their node has given up or crashed.
+                ``"lossy"`` applies commits, but loses their answers. ``"up"`` ends the outage.
+
+        Raises:
+            ConfigError: an argument is none of these.
+        """
+        if state not in STORE_STATES:
+            raise ConfigError(f"set_store: state = {state!r}: must be one of {', '.join(map(repr, STORE_STATES))}")
+        if nodes is None:
+            self._note_fault("cluster", f"store is {state}")
+            for environment in (self._environment, *(node.environment for node in self.nodes)):
+                environment.stores.set_state(state)
+            return
+        for node in nodes_of(nodes, self.nodes, self._network, "set_store"):
+            self._note_fault(node.name, f"store is {state}")
+            node.environment.stores.set_state(state)
+
+    def set_store_latency(self, latency: AnyLatency | float) -> None:
+        """Set how long a request takes from any host to the store, and how long its answer takes.
+
+        Args:
+            latency: a distribution, or seconds. The default is about a millisecond.
+
+        Raises:
+            ConfigError: the latency is neither of these, or is out of range.
+        """
+        latency = as_latency(latency, "set_store_latency")
+        self._note_fault("cluster", f"store has the latency {latency}")
+        self._environment.stores.shared.latency = latency

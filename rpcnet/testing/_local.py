@@ -5,8 +5,10 @@
 
 The rules of this file:
 
-* The block is entered only when every node sees all the others.
+* The block is entered only when every node sees all the others, and knows their services.
 * The test calls through a client that is not a member of the cluster, so the test can stop any of the nodes.
+* Unless the test passes ``store=``, the nodes share a temporary store. A test must not change the store that
+  ``RPCNET_STORE`` names, or see the values of another test.
 """
 
 from __future__ import annotations
@@ -21,6 +23,8 @@ from contextlib import (
     contextmanager,
     suppress,
 )
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, TypeAlias, overload
 
 import trio
@@ -31,6 +35,8 @@ from rpcnet._middleware.middleware import sole_error
 from rpcnet._util.checks import is_whole_number
 from rpcnet._util.concurrency.threads import in_asyncio_task
 
+from ._nodes import unknown_services
+
 if TYPE_CHECKING:
     from rpcnet.ext import sync
     from rpcnet.ext.sync._clients import _Awaited, _Streamed
@@ -38,6 +44,7 @@ if TYPE_CHECKING:
 Services: TypeAlias = Callable[[str], Iterable[object]]
 """Returns the service objects of a node, given the node's name."""
 _START_TIMEOUT = 60.0
+_POLL_INTERVAL = 0.01
 
 
 class _Nodes:
@@ -60,12 +67,14 @@ class _Nodes:
     async def running(self) -> AsyncGenerator[None]:
         """Run the nodes for the duration of a block. A single error is raised without a group."""
         try:
-            async with trio.open_nursery() as nursery:
+            async with self._options_with_store() as options, trio.open_nursery() as nursery:
                 for index in range(len(self.services)):
-                    await nursery.start(self._run, index)
+                    await nursery.start(self._run, index, options)
                 with trio.fail_after(_START_TIMEOUT):
                     for node in self.nodes:
                         await node.registry.wait_for(len(self.nodes))
+                        while unknown_services(node, self.nodes):  # noqa: ASYNC110 - it is rare, and short
+                            await trio.sleep(_POLL_INTERVAL)
                 yield
                 # If the block raises, the nursery cancels the nodes instead.
                 for event in self._stopping:
@@ -76,15 +85,25 @@ class _Nodes:
             return
         raise error  # Outside of the `except`, so that the group does not become the error's context.
 
+    @asynccontextmanager
+    async def _options_with_store(self) -> AsyncGenerator[dict[str, Any]]:
+        """Yield the arguments of the nodes. Only a node with stored values creates the file of its store."""
+        if self.options.get("store") is not None:
+            yield self.options
+            return
+        # Windows cannot remove a file that the thread of a cancelled request still has open.
+        with TemporaryDirectory(prefix="rpcnet-store-", ignore_cleanup_errors=True) as directory:
+            yield self.options | {"store": Path(directory, "store.db")}
+
     async def stop(self, index: int) -> None:
         self._stopping[index].set()
         await self._stopped[index].wait()
 
-    async def _run(self, index: int, *, task_status: trio.TaskStatus[None]) -> None:
+    async def _run(self, index: int, options: dict[str, Any], *, task_status: trio.TaskStatus[None]) -> None:
         """Run one node until it is told to stop. It reports that it has started once the node is open."""
         seeds = self.addresses[:1]  # The first node founds the cluster, and the others join through it.
         services = self.services[index]
-        async with rpcnet.Node(f"n{index}", seeds=seeds, services=services, **self.options) as node:
+        async with rpcnet.Node(f"n{index}", seeds=seeds, services=services, **options) as node:
             self.nodes.append(node)
             self.addresses.append(node.address)
             task_status.started()
@@ -121,7 +140,8 @@ def open_local_cluster(
     Args:
         count: the number of nodes. They are named n0, n1 and so on.
         services: takes the name of a node, and returns its service objects.
-        options: further arguments of every :class:`rpcnet.Node`; the client gets ``security`` too.
+        options: further arguments of every :class:`rpcnet.Node`; the client gets ``security`` too. Without ``store``,
+            the nodes share a SQLite file that is removed afterwards, whatever ``RPCNET_STORE`` says.
 
     Raises:
         ConfigError: an argument is wrong.

@@ -14,7 +14,7 @@ from __future__ import annotations
 import hashlib
 import inspect
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextvars import Context, copy_context
 from functools import cached_property, partial
 from typing import Any, Literal, TypeAlias
@@ -360,3 +360,19 @@ def differs(node: SimulatedNode, expected: Mapping[str, str]) -> str:
     missing = sorted(name for node_id, name in expected.items() if node_id not in alive)
     extra = sorted(name for node_id, name in alive.items() if node_id not in expected)
     return f"{node.name} does not see {missing}" + (f", still sees {extra}" if extra else "")
+
+
+def unknown_services(node: Node, peers: Iterable[Node]) -> list[str]:
+    """Return the names of the peers with stored values whose services a node does not know yet.
+
+    Such a peer joins without services, and announces them when it has compared its store with that of the cluster.
+    """
+    names = []
+    for peer in peers:
+        if peer._assembly._store_check is None:  # noqa: SLF001 - not public
+            continue
+        own_record = peer.registry.snapshot().get(peer.id)
+        known_record = node.registry.snapshot().get(peer.id)
+        if own_record and own_record.services and known_record and not known_record.services:
+            names.append(peer.name)
+    return names

@@ -54,6 +54,7 @@ from rpcnet._handlers.asyncio.hints import lacks_asyncio
 from rpcnet._middleware.middleware import sole_error
 from rpcnet._net.environment import set_environment_here
 from rpcnet._simulator.net.memory import MemoryNetwork
+from rpcnet._simulator.net.memory_store import is_failure_of_store
 from rpcnet._simulator.traces.fields import CallStep, HostChange
 from rpcnet._simulator.traces.recorder import Moment, Recorder
 from rpcnet._util.observers import RunObserver, run_observer
@@ -397,8 +398,8 @@ class Processes(HostFaults):
     async def _run_program(self, host: SimulatedNode, process: Process, program: Callable[[], Awaitable[Any]]) -> None:
         """Run a program from ``spawn``, and report how it has ended.
 
-        A fault schedule may cut a program off from its seeds, so that it raises ``JoinError``. That is not a failure of
-        the program, so it is started again, as a process manager would do.
+        A fault schedule may cut a program off from its seeds or its store, so that its node does not start. That is not
+        a failure of the program, so it is started again, as a process manager would do.
         """
         self._mark_running(host, process.background)
         process.start.succeed()
@@ -411,8 +412,9 @@ class Processes(HostFaults):
                 if not leaves or any(isinstance(leaf, KeyboardInterrupt | GeneratorExit) for leaf in leaves):
                     raise  # The program was cancelled or interrupted from outside, and has not failed.
                 may_have_met_faults = began_during_schedule or self._n_schedules > 0
-                if may_have_met_faults and all(isinstance(leaf, JoinError) for leaf in leaves):
-                    self._note(host.name, "reaches no seed and tries again")
+                lacks_store = all(map(is_failure_of_store, leaves))
+                if may_have_met_faults and (lacks_store or all(isinstance(leaf, JoinError) for leaf in leaves)):
+                    self._note(host.name, f"reaches no {'store' if lacks_store else 'seed'} and tries again")
                     self._call_exit_callbacks(process)
                     await trio.sleep(RETRY_INTERVAL)
                     continue

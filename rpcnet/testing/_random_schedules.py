@@ -24,6 +24,8 @@ The rules of this file:
   the kinds mask each other, and no kind occurs often enough in a row.
 * Episodes do not overlap each other, and an episode stops each node at most once, because ``play`` ignores a fault of a
   node that is down.
+* With ``store=True``, faults of the store are added to the same schedule. They have episodes and random numbers of
+  their own, so they overlap the other faults, and do not change them.
 * A correct program can survive every schedule. All faults end within ``seconds``, every node returns with its disk, and
   clocks keep their rate.
 * Users keep seeds in their tests, so the schedule of a seed must never change. Of ``random.Random``, only the method
@@ -34,6 +36,7 @@ The rules of this file:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import permutations, product
 from random import Random
 from typing import TypeAlias
@@ -44,7 +47,7 @@ from rpcnet._simulator.membership.scenario import Block, Partition, Pause, Resta
 from rpcnet._util.checks import check_number, check_whole
 from rpcnet.errors import ConfigError
 
-from ._schedules import Bounce, ClusterFault, FaultSchedule, Loss, SlowLink
+from ._schedules import Bounce, ClusterFault, FaultSchedule, Loss, LostCommitAnswers, SlowLink, StoreOutage
 
 MAX_NODES = 100
 MIN_SECONDS = 1.0
@@ -69,9 +72,9 @@ _REST = 2
 class _Dice:
     """The random choices of one schedule."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, purpose: str = "schedule") -> None:
         # The run usually has the same seed. The prefix makes these numbers independent of the numbers of the run.
-        self._random = Random(f"schedule {seed:x}").random
+        self._random = Random(f"{purpose} {seed:x}").random
 
     def chance(self, probability: float) -> bool:
         return self._random() < probability
@@ -305,10 +308,41 @@ def _long_episodes(dice: _Dice, nodes: int, end: int) -> Iterator[_Episode]:
         start += length + dice.between(*_OVERLAP_RECOVERY)
 
 
+# --- faults of the store
+
+# These times are in milliseconds too.
+_STORE_PACES = ((100, 2000), (100, 2000), (100, 2000), (5000, 15_000))
+"""Most faults hit a few commits. In every fourth schedule, they can outlast the timeout of a request."""
+
+
+def _store_faults(seed: int, nodes: int, end: int) -> Iterator[ClusterFault]:
+    """Repeat one or two kinds of faults of the store, each for one node or for all nodes."""
+    dice = _Dice(seed, "store")
+    builders: list[Callable[[float, int, float], ClusterFault]] = [
+        StoreOutage,
+        partial(StoreOutage, hangs=True),
+        LostCommitAnswers,
+    ]
+    first, paces = _spread(seed, list(product(builders, _STORE_PACES)))
+    chosen = [first] if dice.chance(0.5) else [first, dice.choice(builders)]
+    pace = max(dice.magnitude(*paces), end // MAX_EPISODES)
+    start = dice.between(0, min(pace, end // 4))
+    while end - start >= _SHORTEST_EPISODE:
+        length = min(dice.between(pace // 2, pace * 3 // 2), end - start)
+        victims = range(nodes) if dice.chance(0.4) else [dice.between(0, nodes - 1)]
+        build = dice.choice(chosen)
+        for node in victims:
+            yield build(start / 1000, node, length / 1000)
+        # The store works for most of the time, because the other faults only do harm while values change.
+        start += length + dice.between(pace, pace * 4)
+
+
 # --- schedules
 
 
-def random_schedule(seed: int, *, nodes: int, seconds: float, overlap: bool = False) -> FaultSchedule:
+def random_schedule(
+    seed: int, *, nodes: int, seconds: float, overlap: bool = False, store: bool = False
+) -> FaultSchedule:
     """Return a schedule that repeats one or two kinds of faults; the kinds and their pace depend on the seed.
 
     The faults are crashes and restarts of one node or of all nodes, pauses, partitions, one-way cuts, loss and slow
@@ -320,22 +354,29 @@ def random_schedule(seed: int, *, nodes: int, seconds: float, overlap: bool = Fa
         seconds: the time by which all faults have ended, from 1 to 3,600.
         overlap: whether every third seed instead pauses or isolates a node, and meanwhile restarts other nodes. That
             reveals leases and fencing tokens that a restart forgets. It has no effect with a single node.
+        store: whether to add faults of the store of ``@rpcnet.stored``: outages in which requests fail or hang, and
+            commits whose answers are lost. The other faults stay the same.
 
     Raises:
-        ConfigError: an argument is not a number in its range, or ``overlap`` is not a bool.
+        ConfigError: an argument is not a number in its range, or ``overlap`` or ``store`` is not a bool.
     """
     check_whole("random_schedule: seed", seed, 0)
     check_whole("random_schedule: nodes", nodes, 1, MAX_NODES)
     check_number("random_schedule: seconds", seconds, MIN_SECONDS, MAX_SECONDS)
-    if not isinstance(overlap, bool):
-        raise ConfigError(f"random_schedule: overlap = {overlap!r}: must be True or False")
+    for what, flag in (("overlap", overlap), ("store", store)):
+        if not isinstance(flag, bool):
+            raise ConfigError(f"random_schedule: {what} = {flag!r}: must be True or False")
     dice = _Dice(seed)
     end = int(seconds * 1000) - _REST
 
     is_overlapping_seed = seed % _SEEDS_PER_OVERLAP == _SEEDS_PER_OVERLAP - 1
     if overlap and is_overlapping_seed and nodes > 1:
-        return FaultSchedule(nodes, _overlapping_faults(seed, dice, nodes, end))
-    return FaultSchedule(nodes, _consecutive_faults(seed, dice, nodes, end))
+        faults = list(_overlapping_faults(seed, dice, nodes, end))
+    else:
+        faults = list(_consecutive_faults(seed, dice, nodes, end))
+    if store:
+        faults += _store_faults(seed, nodes, end)
+    return FaultSchedule(nodes, faults)
 
 
 def _consecutive_faults(seed: int, dice: _Dice, nodes: int, end: int) -> Iterator[ClusterFault]:

@@ -74,6 +74,29 @@ class ClockDrift:
     seconds: float
 
 
+# --- faults of the store, as one node sees it
+
+
+@attrs.frozen
+class StoreOutage:
+    """For ``seconds``, the requests of a node to the store of ``@rpcnet.stored`` fail."""
+
+    at: float
+    node: int
+    seconds: float
+    hangs: bool = False
+    """Whether the requests hang instead. They arrive after the outage, even if the node has given up or crashed."""
+
+
+@attrs.frozen
+class LostCommitAnswers:
+    """For ``seconds``, the store applies the commits of a node, but the node gets an error instead of the answer."""
+
+    at: float
+    node: int
+    seconds: float
+
+
 # --- faults of links, in one direction
 
 
@@ -151,6 +174,8 @@ ClusterFault: TypeAlias = (
     | Hold
     | Duplication
     | Reordering
+    | StoreOutage
+    | LostCommitAnswers
 )
 
 

@@ -56,8 +56,10 @@ from ._schedules import (
     Hold,
     Lag,
     Loss,
+    LostCommitAnswers,
     Reordering,
     SlowLink,
+    StoreOutage,
 )
 
 try:
@@ -168,6 +170,8 @@ _BUILDERS: dict[type[ClusterFault], Callable[[_Numbers], ClusterFault]] = {
     ClockDrift: lambda n: ClockDrift(n.at, n.first, _RATES[n.amount], n.seconds),
     # All nodes restart within `seconds`, and each stays down for a share of that time.
     Restart: lambda n: Restart(n.at, n.seconds, n.seconds * n.amount / _AMOUNTS),
+    StoreOutage: lambda n: StoreOutage(n.at, n.first, n.seconds, hangs=n.amount % 2 == 1),
+    LostCommitAnswers: lambda n: LostCommitAnswers(n.at, n.first, n.seconds),
 }
 """For each kind of fault, the function that builds such a fault from the drawn numbers."""
 SIMPLEST_FIRST: tuple[type[ClusterFault], ...] = tuple(_BUILDERS)
@@ -176,6 +180,8 @@ _GONE = (HostGone, ProcessKilled, Leave)
 """The kinds that end a node permanently."""
 _OF_LINKS = (Partition, Block, Hold, Loss, SlowLink, Duplication, Reordering)
 """The kinds that need at least two nodes."""
+_OF_STORE = (StoreOutage, LostCommitAnswers)
+"""The kinds that are only drawn on request, because they do nothing to a program without stored values."""
 
 
 def fault_schedules(
@@ -192,7 +198,8 @@ def fault_schedules(
         nodes: the number of nodes.
         seconds: the time by which all faults have ended.
         kinds: the kinds of faults, the simplest first; None for all kinds that are possible with this many nodes, in
-            the order of ``SIMPLEST_FIRST``, with more pauses, bounces, partitions and slow links than others.
+            the order of ``SIMPLEST_FIRST``, with more pauses, bounces, partitions and slow links than others. The
+            faults of the store are only drawn if they are named here.
         max_faults: the maximum number of faults.
         survivors: the number of nodes that are never permanently gone.
 
@@ -207,7 +214,7 @@ def fault_schedules(
         check_whole(f"fault_schedules: {what}", value, least, most)
     check_number("fault_schedules: seconds", seconds, 2 * _SHORTEST, MAX_SECONDS)
     if kinds is None:
-        chosen = [kind for kind in SIMPLEST_FIRST if _is_possible(kind, nodes, survivors)]
+        chosen = [kind for kind in SIMPLEST_FIRST if kind not in _OF_STORE and _is_possible(kind, nodes, survivors)]
     else:
         chosen = _as_list(kinds)
     for kind in chosen:

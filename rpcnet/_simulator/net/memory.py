@@ -32,7 +32,7 @@ from .latency import AnyLatency, Latency
 from .memory_links import DatagramKind, DatagramObserver, Link, LinkSettings
 from .memory_network import MemoryNetwork, NetworkStatistics
 from .memory_port import MemoryPort
-from .memory_store import SimulatedStores
+from .memory_store import SimulatedStores, StoreAccess
 from .memory_threads import run_in_turns, run_plain
 
 __all__ = [
@@ -127,8 +127,8 @@ class SimulatedEnvironment:
             network.set_name(name, ips)
         self.disk: SimulatedDisk = SimulatedDisk()
         """The disk of the host. It survives restarts and crashes of nodes."""
-        self.stores = SimulatedStores(self._rng)
-        """The stores for ``@rpcnet.stored``, which all hosts share."""
+        self.stores = StoreAccess(SimulatedStores(self._rng))
+        """The host's way to the stores for ``@rpcnet.stored``, which all hosts share."""
         self.starts_at = STARTS_AT
         """The time of the wall clock when the simulation starts, without the offset; in seconds since 1970."""
         self.offset: float = 0.0
@@ -144,6 +144,7 @@ class SimulatedEnvironment:
         """Return the environment of a new host. It shares the network and the generator, and has an empty disk."""
         environment = copy.copy(self)
         environment.disk = SimulatedDisk()
+        environment.stores = StoreAccess(self.stores.shared, self.stores.state)
         return environment
 
     @property

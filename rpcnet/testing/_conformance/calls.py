@@ -30,6 +30,7 @@ from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._core.schemas.contracts import contract_of
 from rpcnet._core.schemas.schema import describe_service
 from rpcnet._services.binding import by_position
+from rpcnet._services.loaded import HAS_STORED
 from rpcnet._services.plain_lifetime import lifetime_of
 from rpcnet.errors import ApplicationError, ConfigError, Internal, StatusError
 from rpcnet.service import Kind, MethodDefinition, ServiceDefinition, definition_of
@@ -118,13 +119,15 @@ def run_calls(calls: Calls, seed: int) -> None:
         await _check_reflection(calls, described, client, server)
         stub = client.node.stub(calls.service, node=server.name, wait_for_worker=_WITHIN)
         methods = definition_of(served).methods
+        # Only an object that a node serves has a store.
+        compares_direct = calls.compares_direct and not hasattr(type(served), HAS_STORED)
 
         # A service may be a context manager. The server enters its own object, and this enters the other one.
         lifetime = lifetime_of(local)
         async with nullcontext() if lifetime is None else lifetime:
             for name, examples in calls.examples.items():
                 # A method with `asyncio=True` needs an asyncio loop for a direct call, and this is a Trio task.
-                is_called_directly = calls.compares_direct and methods[name].kind is not Kind.ASYNCIO
+                is_called_directly = compares_direct and methods[name].kind is not Kind.ASYNCIO
                 for example in examples:
                     await _check_example(calls, example, stub, local if is_called_directly else None)
 

@@ -59,7 +59,7 @@ def check_service(
             able to call each other.
         tags: the tags of the calling node, for methods that ``allow`` only some callers.
         compares_direct: False for handlers that use ``rpcnet.current_call()``, which works only on a server. Methods
-            with ``asyncio=True`` are never called directly.
+            with ``asyncio=True``, and services with ``@stored``, are never called directly.
         repeats_idempotent: False if an idempotent method may answer differently the second time.
         seed: the seed of the simulation.
 
