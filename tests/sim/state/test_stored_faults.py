@@ -86,6 +86,17 @@ def test_a_graceful_stop_with_a_slow_store_completes_the_calls_that_wait_for_the
     run(scenario)
 
 
+def test_the_members_know_the_services_of_a_node_as_soon_as_it_has_started():
+    async def scenario(cluster):
+        await cluster.start(2)
+        for _ in range(3):
+            [node] = await cluster.start(1, services=lambda _: [Logs()])
+            await trio.sleep(0.01)
+            assert all(member.node.registry.snapshot().get(node.node.id).services for member in cluster.running)
+
+    run(scenario)
+
+
 def test_a_restart_during_an_outage_of_the_store_loses_nothing():
     async def scenario(cluster):
         [node] = await start_logs(cluster, 1)
