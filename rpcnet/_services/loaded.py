@@ -28,25 +28,27 @@ import functools
 import inspect
 import logging
 import math
+import sys
+import threading
 import types
-from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable, Iterator, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
     asynccontextmanager,
     contextmanager,
     nullcontext,
-    suppress,
 )
 from numbers import Number
 from typing import Any, Concatenate, Protocol, overload
 
 import attrs
 import msgspec
+import trio
 
 from rpcnet._util.by_fields import ByFields
 from rpcnet._util.checks import check_whole, is_between
-from rpcnet._util.concurrency.threads import in_event_loop
+from rpcnet._util.concurrency.threads import in_asyncio_task, in_event_loop
 from rpcnet._util.context import own_node, served_call
 from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ConfigError
@@ -282,31 +284,86 @@ class LoadedValue[T]:
     @asynccontextmanager
     async def _uncached(self) -> AsyncIterator[Any]:
         """Open a value for this block alone."""
-        if self._loader.is_async:
-            save = self._loader.saver_of(self._service)
-            async with self._loader.manager(self._start) as value:
-                self._check(value)
-                with suppress(Exception):  # `__aexit__` still lets the error of the body through.
-                    yield value
-            if save is not None:
-                await save(self._key[0], value)
-        else:
+        if not self._loader.is_async:
             with self._uncached_in_thread() as value:
                 yield value
+            return
+        self._check_not_nested()
+        async with self._loader.manager(self._start) as value:
+            with self._body(value):
+                yield value
+        if (save := self._loader.saver_of(self._service)) is not None:
+            await _save_to_its_end(functools.partial(save, self._key[0], value))
 
     @contextmanager
     def _uncached_in_thread(self) -> Iterator[Any]:
         """Open the value of a plain method for this block alone."""
-        with self._loader.manager(self._start) as value:
-            self._check(value)
-            with suppress(Exception):  # `__exit__` still lets the error of the body through.
-                yield value
+        self._check_not_nested()
+        with self._loader.manager(self._start) as value, self._body(value):
+            yield value
         if (save := self._loader.saver_of(self._service)) is not None:
             save(self._key[0], value)
 
-    def _check(self, value: object) -> None:
+    @contextmanager
+    def _body(self, value: object) -> Iterator[None]:
+        """Surround the body of a block that no node serves, and hide its exception from the code that saves."""
         if (error := self._loader.error_of_value(value)) is not None:
             raise error
+        if self._loader.save is None:
+            yield
+            return
+        runner = _current_runner()
+        _uncached_blocks[runner] = self._label()
+        try:
+            yield
+        except Exception:  # noqa: BLE001, S110 - `__exit__` still lets the error of the body through
+            pass
+        finally:
+            del _uncached_blocks[runner]
+
+    def _check_not_nested(self) -> None:
+        """Raise the error that a node would raise, so that a unit test finds it."""
+        if self._loader.save is not None and (outer := _uncached_blocks.get(_current_runner())) is not None:
+            raise error_of_nesting(self._label(), outer)
+
+    def _label(self) -> str:
+        return f"{self._name}({self._key[0]!r:.200})"
+
+
+_uncached_blocks: dict[object, str] = {}
+"""The names of the values with ``save=`` that no node serves, by the task or the thread that is inside their block."""
+
+
+def error_of_nesting(inner: str, outer: str) -> RuntimeError:
+    """Return the error for a block that writes its value inside another such block, given the names of the values."""
+    return RuntimeError(
+        f"the block of {inner} is inside the block of {outer}, so one change could be kept without the other. End the "
+        "first block before the second begins, or change values of @rpcnet.stored in one block with "
+        "rpcnet.together(first, second)"
+    )
+
+
+def _current_runner() -> object:
+    """Return the task of Trio or asyncio in which the current code runs, or else the id of its thread."""
+    if in_asyncio_task():
+        return sys.modules["asyncio"].current_task()
+    return trio.lowlevel.current_task() if trio.lowlevel.in_trio_task() else threading.get_ident()
+
+
+async def _save_to_its_end(save: Callable[[], Awaitable[object]]) -> None:
+    """Run the save of a value that no node serves. Once the save has begun, a cancellation does not reach it."""
+    if in_asyncio_task():
+        asyncio = sys.modules["asyncio"]
+        task = asyncio.ensure_future(save())
+        try:
+            await asyncio.shield(task)
+        except asyncio.CancelledError:
+            await asyncio.shield(task)  # Nothing else would keep the next block from loading before the save has ended.
+            raise
+    else:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        with trio.CancelScope(shield=True):
+            await save()
 
 
 class _Decorator(Protocol):

@@ -191,10 +191,31 @@ class ExclusiveCache(KeyLines):
     use_async = use
 
     def stop(self) -> None:
-        """Refuse all blocks, and cancel the loads."""
+        """Refuse all blocks, cancel the loads, and cut off the calls that are in the body of a block."""
         super().stop()
         for scope in self._loading.values():
             scope.cancel("the node stops")
+        with self._lock:
+            first_blocks = [entry.line[0] for entry in self._placed.values() if entry.line and not entry.n_writes]
+        for block in first_blocks:
+            if block is None or not block.is_running:
+                continue
+            call = block.call
+            # Only a call whose handler has not ended has a scope. A background task may have outlived its call.
+            if isinstance(call, IncomingCall) and call.scope is not None and not call.is_cancelled:
+                # The call would be cut off anyway, but only after other nodes may have opened the key.
+                call.end_early(self._error_of_refusal(block.key))
+
+    def leave(self, block: Block) -> None:
+        """Take a block out of its line, in any thread."""
+        with self._lock:
+            super().leave(block)
+            self._drop_unused_value(block.entry)
+
+    def _drop_unused_value(self, entry: Entry) -> None:
+        """With ``save=``, drop a value whose blocks have all given up, because its row may change before the next."""
+        if self.saves and not any(entry.line):
+            _drop_value(entry)
 
     # --- loading
 
@@ -220,6 +241,7 @@ class ExclusiveCache(KeyLines):
                 entry.state = State.OPEN
                 entry.needs_load = False
                 entry.used_at = self.owner.now()
+                self._drop_unused_value(entry)
                 self.owner.note_change()
             else:
                 self._failures += 1
