@@ -1,44 +1,35 @@
-"""Exclusive values in real worker processes, with the carts of the example in SQLite."""
+"""Exclusive values in real worker processes, with carts that are saved to SQLite."""
 
 from __future__ import annotations
 
 import itertools
-import json
 import os
 import signal
-import sqlite3
 import sys
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import attrs
 import pytest
 import trio
-from _pools import command, config, connected, needs_workers, pids, states, until
+from _pools import command, config, connected, is_running, needs_workers, pids, states, until
+from _saving_carts import Carts, create, stored
 
 import rpcnet
-from examples.carts import Carts
 from rpcnet._processes.described import changes
 
 pytestmark = needs_workers
-ROOT = Path(__file__).resolve().parents[2]
 USERS = [f"user {number}" for number in range(6)]
 
 
 @pytest.fixture
-def path(signs, monkeypatch):
-    monkeypatch.syspath_prepend(ROOT)
-    Carts(str(signs / "carts.db"))
+def path(signs):
+    create(str(signs / "carts.db"))
     return str(signs / "carts.db")
 
 
-def stored(path):
-    with closing(sqlite3.connect(path)) as database:
-        return sorted(item for (items,) in database.execute("SELECT items FROM carts") for item in json.loads(items))
-
-
 def pool(path, workers=2, **options):
-    return rpcnet.ProcessPool("examples.carts:Carts", workers=workers, arguments={"path": path}, **options)
+    return rpcnet.ProcessPool("_saving_carts:Carts", workers=workers, arguments={"path": path}, **options)
 
 
 def patient():
@@ -82,7 +73,7 @@ async def test_a_reload_of_a_server_loses_nothing(path):
             carts.reload()
             await until(lambda: not old & set(pids(server)))
         await until(lambda: server.statistics().loaded["Carts.cart"].loads > len(USERS))
-        assert server.statistics().loaded["Carts.cart"].lost == 0
+        assert server.statistics().loaded["Carts.cart"].failed_saves == 0
     assert stored(path) == sorted(added)
 
 
@@ -113,32 +104,39 @@ async def test_replaced_workers_and_a_rolling_restart_lose_nothing(path):
 
 
 @pytest.mark.slow
-async def test_the_keys_of_a_killed_worker_are_counted_as_lost_and_work_again(path, caplog):
-    async with rpcnet.Node("front", services=[pool(path, 1)], config=patient()) as node:
-        await node.stub(Carts).add("ann", "lost")
+@pytest.mark.parametrize("cause", ["signal", "kill_after"])
+async def test_a_killed_worker_loses_nothing_and_its_keys_work_again(path, cause):
+    async with rpcnet.Node("front", services=[pool(path, 1, kill_after=0.2)], config=patient()) as node:
+        await node.stub(Carts).add("ann", "tea")
         [old] = pids(node)
-        os.kill(old, signal.SIGKILL)
+        if cause == "signal":
+            os.kill(old, signal.SIGKILL)
+        else:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(node.stub(Carts).hang)
+                await until(Path(f"{path}.hangs").exists)
+                nursery.cancel_scope.cancel()
         await until(lambda: old not in pids(node) and states(node) == ["ready"])
-        assert await node.stub(Carts).add("ann", "kept") == ["kept"]
-        assert node.statistics().loaded["Carts.cart"].lost == 1
-    assert stored(path) == ["kept"]
-    assert "Carts.cart loses the unsaved changes of 1 values: worker process 0" in caplog.text
+        assert await node.stub(Carts).add("ann", "jam") == ["tea", "jam"]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("workers", "is_broken"), [([], True), (["--workers=1"], True), (["--workers=1"], False)])
-async def test_the_exit_code_says_whether_all_values_were_saved(path, workers, is_broken):
-    drain_timeout = f"--drain-timeout={1 if is_broken else 60}"
-    arguments = ["-m", "rpcnet", "run", "examples.carts:Carts", f"path={path}", drain_timeout, *workers]
-    async with command(*arguments, directory=ROOT) as (process, output):
+async def test_a_reload_and_a_stop_during_an_outage_of_the_database_lose_nothing(path, signs):
+    arguments = ["-m", "rpcnet", "run", "_saving_carts:Carts", f"path={path}", "--workers=1", "--drain-timeout=600"]
+    async with command(*arguments, directory=signs) as (process, output):
         async with connected(process, output) as connection:
-            await connection.stub(Carts).add("ann", "tea")
-        if is_broken:
-            with closing(sqlite3.connect(path)) as database:
-                database.execute("DROP TABLE carts")
+            carts = connection.stub(Carts)
+            await carts.add("ann", "tea")
+            old, _ = await carts.process()
+            Path(f"{path}.outage").touch()
+            process.send_signal(signal.SIGHUP)
+            await until(lambda: not is_running(old))
+            with pytest.raises(rpcnet.DataLoss, match="takes no writes"):
+                await carts.add("ann", "jam")
         process.terminate()
-        assert await process.wait() == int(is_broken)
-        assert ("Carts.cart loses the unsaved changes of 1 values" in output()) == is_broken
+        assert await process.wait() == 0
+        assert "Carts.cart('ann') failed to save" in output()
+    assert stored(path) == ["tea"]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the clock of leases is the subject")
@@ -150,6 +148,6 @@ def test_leases_use_the_clock_that_goes_on_while_the_host_is_suspended(monkeypat
 
 
 def test_a_reload_cannot_add_or_remove_an_exclusive_method():
-    without = {"name": "Carts", "methods": {}, "periodic": {}}
+    without = {"name": "Carts", "methods": {}, "periodic": {}, "exclusive": {}}
     exclusive = {**without, "exclusive": {"Carts.cart": True}}
     assert changes([without], [exclusive]) == changes([exclusive], [without]) == ["Carts.cart"]

@@ -229,7 +229,7 @@ def test_the_keys_of_a_process_that_has_ended_go_to_those_that_wait():
     world.claim(a, "held", holder=1)
     world.claim(a, "other")
     del a.processes[0]
-    assert a.machine.remove_holder(0, world.now) == 1
+    a.machine.remove_holder(0, world.now)
     world.settle()
     assert key_of("held") in a.open_keys()
 
@@ -637,7 +637,7 @@ def test_a_farewell_tells_nothing_new_to_a_node_that_counts_the_failed_member_as
 # --- partitions
 
 
-def test_a_halted_node_saves_its_values_and_lets_others_have_the_keys_that_it_waits_for():
+def test_a_halted_node_releases_its_keys_and_lets_others_have_the_keys_that_it_waits_for():
     world = World()
     a, b = world.start(2)
     earlier, later, *others = owned_by(b, [a], 30)
@@ -659,13 +659,13 @@ def test_a_halted_node_gets_no_lease_while_a_peer_may_be_on_the_other_side():
     a, _ = world.start(2)
     world.open(a, "k")
     world.show(a, [], is_writable=False)
-    a.processes[0].inbox.clear()  # The save does not succeed in time.
+    a.processes[0].inbox.clear()  # A block keeps the key.
     world.settle(5)
     assert a.processes[0].lease < world.now
     assert a.open_keys() == keys("k")
 
 
-def test_a_halted_node_may_go_on_saving_if_the_others_have_only_left():
+def test_a_halted_node_gets_no_lease_even_if_the_others_have_only_left():
     world = World()
     a, b = world.start(2)
     world.open(a, "k")
@@ -673,10 +673,10 @@ def test_a_halted_node_may_go_on_saving_if_the_others_have_only_left():
     world.settle()
     world.end(b)
     world.show(a, [], is_writable=False)
-    a.processes[0].inbox.clear()
+    a.processes[0].inbox.clear()  # A block keeps the key.
     world.claim(a, "other")
     world.settle(5)
-    assert a.processes[0].lease > world.now
+    assert a.processes[0].lease < world.now
     assert a.open_keys() == keys("k")
 
 

@@ -73,10 +73,30 @@ class Lists:
         await self.add(key, item)
 
 
+@rpcnet.service(name="Lists")
+class WritingThrough(Lists):
+    """Has no ``save=``, so that its values stay in memory, and could become stale."""
+
+    @rpcnet.rpc(key="key")
+    async def add(self, key: str, item: int, seconds: float = 0.0) -> None:
+        async with self.cached(key) as items:
+            await trio.sleep(seconds)
+            await self.database.save(key, [*items, item])
+            items.append(item)
+
+    @rpcnet.loaded(exclusive=True)
+    async def cached(self, key):
+        return await self.database.load(key, self.name)
+
+
+both_kinds = pytest.mark.parametrize("cls", [Lists, WritingThrough])
+
+
 @attrs.define
 class World:
     cluster: object
     database: Database
+    cls: type
     nodes: list = attrs.field(factory=list)
     client: object = None
     acknowledged: list = attrs.field(factory=list)
@@ -84,7 +104,10 @@ class World:
     numbers: object = attrs.field(factory=itertools.count)
 
     async def join(self, count=1, **options):
-        self.nodes += await self.cluster.start(count, services=lambda name: [Lists(self.database, name)], **options)
+        def services(name):
+            return [self.cls(self.database, name)]
+
+        self.nodes += await self.cluster.start(count, services=services, **options)
 
     async def stop(self, node):
         self.nodes.remove(node)
@@ -142,11 +165,11 @@ class World:
         assert (self.errors, self.database.second_holders, self.database.overwritten) == ([], [], [])
 
 
-def simulate(scenario, *, nodes=3, seconds=0.005, seed=0, **options):
+def simulate(scenario, *, cls=Lists, nodes=3, seconds=0.005, seed=0, **options):
     """Run a scenario with some nodes, and with a client outside the cluster."""
 
     async def with_world(cluster):
-        world = World(cluster, Database(seconds))
+        world = World(cluster, Database(seconds), cls)
         await world.join(nodes, **options)
         async with rpcnet.connect_cluster([node.address for node in world.nodes], security=cluster.security) as client:
             world.client = client
@@ -156,12 +179,8 @@ def simulate(scenario, *, nodes=3, seconds=0.005, seed=0, **options):
     run(with_world, seed=seed)
 
 
-def statistics(node):
-    return node.node.statistics().loaded["Lists.items"]
-
-
-def losses(caplog):
-    return [message for message in caplog.messages if "loses the unsaved changes" in message]
+def statistics(node, method="items"):
+    return node.node.statistics().loaded[f"Lists.{method}"]
 
 
 # --- changes that lose nothing
@@ -173,16 +192,80 @@ def test_a_key_is_saved_before_another_node_loads_it():
         for node in (first, first, second, first):
             await world.add("key", at=node)
         counted = statistics(first)
-        assert (counted.items, counted.loads, counted.hits, counted.waits, counted.handovers) == (1, 2, 1, 2, 1)
+        assert (counted.items, counted.loads, counted.hits, counted.waits, counted.handovers) == (1, 3, 0, 3, 1)
         assert second.node.registry.get(first.name).tags == {"rpcnet.exclusive": "Lists.items"}
         await world.check_nothing_went_wrong()
 
     simulate(scenario, nodes=2)
 
 
+def test_without_save_a_value_stays_in_memory_until_another_node_needs_its_key():
+    async def scenario(world):
+        first, second = world.nodes
+        for node in (first, first, second, first):
+            await world.add("key", at=node)
+        counted = statistics(first, "cached")
+        assert (counted.items, counted.loads, counted.hits, counted.waits, counted.handovers) == (1, 2, 1, 2, 1)
+        await world.check_nothing_went_wrong()
+
+    simulate(scenario, cls=WritingThrough, nodes=2)
+
+
+def test_a_node_that_stops_keeps_a_key_until_the_save_of_a_call_that_has_timed_out_has_ended():
+    async def scenario(world):
+        stops, stays = world.nodes
+        await world.add("key", at=stops)
+        world.database.seconds = 3
+        with pytest.raises(rpcnet.DeadlineExceeded):  # The deadline passes during the save.
+            await world.client.stub(Lists, node=stops.node.id, timeout=3.5).add("key", 100)
+        world.database.seconds = 0.005
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.stop, stops)
+            await trio.sleep(0.5)
+            await world.add("key", at=stays)
+        assert world.database.rows == {"key": [0, 100, 1]}
+        await world.check_nothing_went_wrong()
+
+    simulate(scenario, nodes=2)
+
+
+def test_a_stop_has_nothing_left_to_save():
+    async def scenario(world):
+        for key in KEYS:
+            await world.add(key)
+        world.database.is_down = True
+        began_at = trio.current_time()
+        await world.check_nothing_went_wrong()
+        assert trio.current_time() < began_at + 5
+
+    simulate(scenario, nodes=1)
+
+
+def test_a_save_may_call_a_service_of_its_own_node_and_a_stop_loses_nothing():
+    @rpcnet.service
+    class Storage:
+        @rpcnet.rpc(idempotent=True)
+        async def put(self, key: str, items: list[int]) -> None:
+            await database.save(key, items)
+
+    class Calling(Lists):
+        async def save(self, key, items):
+            await rpcnet.current_node().stub(Storage, timeout=5).put(key, items)
+
+    async def scenario(cluster):
+        [handle] = await cluster.start(1, services=lambda name: [Calling(database, name), Storage()])
+        for key in KEYS:
+            await handle.node.stub(Lists).add(key, 0)
+        await cluster.stop(handle)
+
+    database = Database()
+    run(scenario)
+    assert database.rows == {key: [0] for key in KEYS}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "seed", [0, 3, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in (1, 2, *range(4, 200)))]
+    "seed", [3, 2, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in (0, 1, *range(4, 200)))]
 )
 def test_joins_stops_rolling_restarts_and_short_pauses_lose_nothing_and_fail_no_call(seed):
     rng = random.Random(seed)
@@ -210,20 +293,21 @@ def test_joins_stops_rolling_restarts_and_short_pauses_lose_nothing_and_fail_no_
                 await trio.sleep(rng.uniform(1, 3))
         await world.check_nothing_went_wrong()
 
-    simulate(scenario, seconds=0.5 if seed & 1 else 0.005, seed=seed)
+    cls = WritingThrough if seed % 3 == 2 else Lists
+    simulate(scenario, cls=cls, seconds=0.25 if seed & 1 else 0.005, seed=seed)
 
 
-def test_a_database_that_is_down_for_five_seconds_loses_nothing(caplog):
+def test_a_database_that_is_down_during_a_stop_fails_calls_and_loses_nothing():
     async def scenario(world):
         async with world.writing(), trio.open_nursery() as nursery:
             world.database.is_down = True
             nursery.start_soon(world.stop, world.nodes[0])
             await trio.sleep(5)
             world.database.is_down = False
-        assert (await world.lost(), world.database.second_holders) == ([], [])
+        assert len(world.errors) >= 45
+        assert (await world.lost(), world.database.overwritten) == ([], [])
 
     simulate(scenario)
-    assert caplog.text.count("Lists.items failed to save a value") == 1
 
 
 def test_a_stall_of_six_seconds_while_the_only_peer_stops_loses_nothing():
@@ -254,30 +338,29 @@ def test_a_long_pause_of_all_nodes_loses_nothing(count):
     simulate(scenario, nodes=count)
 
 
-def test_the_last_node_of_a_fixed_quorum_saves_although_the_others_have_left():
-    config = rpcnet.NodeConfig(partition=rpcnet.PartitionConfig(strategy=rpcnet.StaticQuorum(2)))
-
+def test_the_halted_survivor_of_two_nodes_has_lost_nothing():
     async def scenario(world):
-        await world.add("key", at=world.nodes[2])
+        crashed, survivor = sorted(world.nodes, key=lambda handle: handle.node.id)  # The higher id halts.
+        for key in KEYS:
+            await world.add(key, at=survivor)
         world.database.is_down = True
-        for node in world.nodes[:2]:
-            await world.stop(node)
-        await trio.sleep(10)
-        assert not world.nodes[0].node.membership.writable
-        world.database.is_down = False
+        world.nodes.remove(crashed)
+        await world.cluster.crash(crashed)
+        await trio.sleep(30)
+        assert not survivor.node.membership.writable
         await world.check_nothing_went_wrong()
 
-    simulate(scenario, config=config)
+    simulate(scenario, nodes=2)
 
 
 # --- failures
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(1, 30))])
-def test_a_pause_of_twenty_seconds_overwrites_nothing_and_keeps_the_values_that_nobody_has_opened(seed, caplog):
+def test_after_a_pause_of_twenty_seconds_a_node_only_keeps_the_values_that_nobody_has_opened(seed):
     async def scenario(world):
         paused = world.nodes[0]
-        kept = await world.add("kept", at=paused)
+        await world.add("kept", at=paused)
         await world.add("taken", at=paused)
         async with world.writing(seed), trio.open_nursery() as nursery:
             nursery.start_soon(world.pause, paused, 20)
@@ -288,15 +371,15 @@ def test_a_pause_of_twenty_seconds_overwrites_nothing_and_keeps_the_values_that_
         world.errors.clear()
         for key in [*KEYS, "taken"]:
             await world.add(key, at=paused)
-        assert statistics(paused).lost >= 1
-        assert kept not in await world.lost()
-        assert (world.errors, world.database.overwritten) == ([], [])
+        loads = statistics(paused, "cached").loads
+        await world.add("kept", at=paused)
+        assert statistics(paused, "cached").loads == loads
+        assert (await world.lost(), world.errors, world.database.overwritten) == ([], [], [])
 
-    simulate(scenario, seed=seed)
-    assert len(losses(caplog)) == 1
+    simulate(scenario, cls=WritingThrough, seed=seed)
 
 
-def test_a_stop_that_was_requested_during_a_long_pause_does_not_save_the_stale_value():
+def test_a_stop_that_was_requested_during_a_long_pause_overwrites_nothing():
     async def scenario(world):
         paused, other, third = world.nodes
         await world.add("key", at=paused)
@@ -306,17 +389,17 @@ def test_a_stop_that_was_requested_during_a_long_pause_does_not_save_the_stale_v
             nursery.start_soon(world.stop, paused)
             await world.add("key", at=other)
             await world.add("key", at=third)
-        assert (world.database.rows, world.database.overwritten) == ({"key": [1]}, [])
+        assert (world.database.rows, world.database.overwritten) == ({"key": [0, 1, 2]}, [])
 
     simulate(scenario)
 
 
-def test_a_block_whose_value_is_lost_meanwhile_does_not_acknowledge_its_write():
+def test_a_block_whose_key_another_node_has_opened_meanwhile_raises_and_saves_nothing():
     async def scenario(world):
         paused, other, _ = world.nodes
 
         async def add_slowly():
-            with pytest.raises(rpcnet.Unavailable, match="has lost the value while the call used it"):
+            with pytest.raises(rpcnet.Unavailable, match=r"items\('key'\) is not saved, because another node"):
                 await Lists.add(service, "key", 100, seconds=40)
 
         [service] = paused.node._assembly._services
@@ -326,37 +409,59 @@ def test_a_block_whose_value_is_lost_meanwhile_does_not_acknowledge_its_write():
             nursery.start_soon(world.pause, paused, 20)
             await trio.sleep(10)
             await world.add("key", at=other)
+        assert world.database.rows == {"key": [0]}
 
     simulate(scenario)
 
 
-def test_a_node_that_is_cut_off_saves_its_values_and_opens_none():
+def test_a_block_that_outlasts_the_lease_of_a_node_that_is_cut_off_raises_and_saves_nothing():
+    async def scenario(world):
+        cut_off, *others = world.nodes
+
+        async def add_slowly():
+            with pytest.raises(rpcnet.Unavailable, match="is not saved, because its node is not writable"):
+                await cut_off.node.stub(Lists, node=cut_off.node.id, timeout=100).add("key", 100, 20)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(add_slowly)
+            await trio.sleep(1)
+            world.cluster.partition([cut_off], others)
+        assert (world.database.rows, statistics(cut_off).failed_saves) == ({}, 1)
+
+    simulate(scenario)
+
+
+@both_kinds
+def test_a_node_that_is_cut_off_closes_its_keys_and_opens_none(cls):
     async def scenario(world):
         cut_off, *others = world.nodes
         await world.add("key", at=cut_off)
         world.cluster.partition([cut_off], others)
         await trio.sleep(15)
-        assert (world.database.rows, statistics(cut_off).items) == ({"key": [0]}, 0)
+        assert not any(counted.items for counted in cut_off.node.statistics().loaded.values())
         with pytest.raises(rpcnet.Unavailable, match="for its node, which is not writable"):
             await cut_off.node.stub(Lists, node=cut_off.node.id, timeout=60).add("key", 100)
         await others[0].node.stub(Lists).add("key", 101)
         world.cluster.repair()
         await world.cluster.converged(within=120)
         await cut_off.node.stub(Lists, node=cut_off.node.id).add("key", 102)
-        assert world.database.rows == {"key": [0, 101]}
+        assert world.database.rows == {"key": [0, 101, 102]}
         await world.check_nothing_went_wrong()
 
-    simulate(scenario)
+    simulate(scenario, cls=cls)
 
 
-def test_the_keys_of_a_crashed_node_work_again():
+@pytest.mark.parametrize("fault", ["crash", "kill"])
+def test_a_busy_key_of_a_node_that_dies_loses_nothing_and_works_again(fault):
     async def scenario(world):
-        crashed, other, _ = world.nodes
-        await world.add("key", at=crashed)
-        world.nodes.remove(crashed)
-        await world.cluster.crash(crashed)
-        await world.add("key", at=other)
-        assert (world.errors, await world.lost()) == ([], [0])
+        owner = world.nodes[0].node.workers.owners(Lists, "key")[0]
+        [dying] = [node for node in world.nodes if node.name == owner.name]
+        async with world.writing(keys=["key"]):
+            world.nodes.remove(dying)
+            await getattr(world.cluster, fault)(dying)
+        assert await world.add("key") in world.acknowledged
+        assert len(world.acknowledged) > 15
+        assert (await world.lost(), world.database.overwritten) == ([], [])
 
     simulate(scenario)
 
@@ -376,14 +481,14 @@ def test_a_node_that_restarts_with_its_clock_set_back_takes_part():
     simulate(scenario)
 
 
-def test_a_node_that_wins_its_name_back_does_not_overwrite_what_its_replacement_has_saved(caplog):
+def test_a_node_that_wins_its_name_back_does_not_use_its_stale_values():
     async def scenario(world):
         paused, other, _ = world.nodes
         await world.add("key", at=paused)
         written = trio.Event()
 
         async def replace():
-            services = [Lists(world.database, "twin")]
+            services = [WritingThrough(world.database, "twin")]
             with pytest.raises(rpcnet.NodeCrashed):  # noqa: PT012 - the node crashes when it loses its name
                 async with rpcnet.Node(paused.name, seeds=[other.address], services=services) as node:
                     await node.stub(Lists, node=node.id).add("key", 100)
@@ -398,11 +503,10 @@ def test_a_node_that_wins_its_name_back_does_not_overwrite_what_its_replacement_
         await twin.ended.wait()
         await trio.sleep(30)
         last = await world.add("key", at=paused)
-        assert await world.lost() == [0]
-        assert (world.errors, world.database.overwritten, world.database.rows) == ([], [], {"key": [100, last]})
+        assert await world.lost() == []
+        assert (world.errors, world.database.overwritten, world.database.rows) == ([], [], {"key": [0, 100, last]})
 
-    simulate(scenario)
-    assert len(losses(caplog)) == 1
+    simulate(scenario, cls=WritingThrough)
 
 
 # --- who takes part

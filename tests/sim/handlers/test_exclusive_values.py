@@ -1,8 +1,9 @@
-"""Exclusive values in one process: the line of a key, saves that fail, eviction, and every kind of method."""
+"""Exclusive values in one process: the line of a key, eviction, and every kind of method."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import threading
 import time
@@ -12,9 +13,8 @@ import pytest
 import trio
 
 import rpcnet
-from rpcnet._core.handover.messages import Admit, Lease, RecallAll, key_of
-from rpcnet._handlers.loaded.exclusive_values import MAX_LINE
-from rpcnet._util.lost_work import watch_lost_work
+from rpcnet._core.handover.messages import Admit, Lease, key_of
+from rpcnet._handlers.loaded.lines import MAX_LINE
 from rpcnet.testing import run
 
 
@@ -24,12 +24,10 @@ def counters(**options):
     @rpcnet.service
     class Counters:
         def __init__(self):
-            self.rows, self.log, self.broken = {}, [], set()
+            self.rows, self.log = {}, []
 
         async def save(self, key, value):
             await trio.sleep(0.01)
-            if key in self.broken:
-                raise OSError("cannot save")
             self.log.append(f"save {key}")
             self.rows[key] = list(value)
 
@@ -79,7 +77,7 @@ def test_blocks_run_one_at_a_time_in_the_order_of_their_arrival():
                 await trio.sleep(0.01)
 
     simulate(service, scenario)
-    assert (service.rows, service.log) == ({"key": list(range(20))}, ["load key", "save key"])
+    assert (service.rows, service.log) == ({"key": list(range(20))}, ["load key", "save key"] * 20)
 
 
 def test_a_full_line_and_a_long_wait_only_concern_their_key():
@@ -102,9 +100,10 @@ def test_a_full_line_and_a_long_wait_only_concern_their_key():
             assert statistics(node).waiting == MAX_LINE - 1
             with trio.fail_after(0.1):
                 await stub.add("cold")
-        assert errors[0] == f"Counters.value: {MAX_LINE} calls already wait for this key"
+        assert errors[0] == f"Counters.value('hot'): {MAX_LINE} calls already wait for this key"
         assert set(errors[1:]) == {
-            "Counters.value: the call has waited 30 s (queue_timeout) for earlier blocks of the key"
+            "Counters.value('hot'): the call has waited 30 s (queue_timeout) for earlier blocks of the key. "
+            "Blocks that call each other in a cycle cause this too"
         }
 
     simulate(service, scenario)
@@ -134,8 +133,114 @@ def test_an_overloaded_key_does_not_get_the_calls_of_other_keys_refused():
     simulate(service, scenario)
 
 
+@pytest.mark.medium
+@pytest.mark.parametrize("slow_step", ["load", "body", "save"])
+def test_a_key_at_three_times_its_capacity_completes_most_of_what_it_can_and_saves_no_half(slow_step):
+    rows = {"debits": [], "credits": []}
+    acknowledged, refusals = [], []
+
+    async def step(name):
+        await trio.sleep(0.1 if name == slow_step else 0.002)
+
+    @rpcnet.service
+    class Ledgers:
+        async def save(self, name, ledger):
+            await step("save")
+            rows.update(ledger)
+
+        @rpcnet.loaded(exclusive=True, save=save)
+        async def ledger(self, name):
+            await step("load")
+            return {column: list(numbers) for column, numbers in rows.items()}
+
+        @rpcnet.rpc(key="name")
+        async def book(self, name: str, number: int) -> None:
+            async with self.ledger(name) as ledger:
+                ledger["debits"].append(number)
+                await step("body")
+                ledger["credits"].append(number)
+
+    async def scenario(node, _):
+        async def book(number):
+            try:
+                await node.stub(Ledgers, timeout=1).book("shop", number)
+                acknowledged.append(number)
+            except rpcnet.ResourceExhausted as error:
+                refusals.append(error.message)
+            except rpcnet.DeadlineExceeded:
+                pass
+
+        async with trio.open_nursery() as nursery:
+            for number in range(180):
+                nursery.start_soon(book, number)
+                await trio.sleep(1 / 30)
+
+    simulate(Ledgers(), scenario)
+    assert len([number for number in acknowledged if number >= 90]) >= 22  # In these 3 s, the key can serve 28 calls.
+    assert len(refusals) >= 90
+    assert all("Ledgers.ledger('shop')" in message for message in refusals)
+    assert rows["debits"] == rows["credits"]
+    assert set(acknowledged) <= set(rows["credits"])
+
+
+def test_a_call_that_is_alone_in_its_line_is_not_refused_after_a_slow_load():
+    @rpcnet.service
+    class Slow:
+        @rpcnet.loaded(exclusive=True)
+        async def value(self, key):
+            await trio.sleep(9.7)
+            return key
+
+        @rpcnet.rpc
+        async def read(self, key: str) -> str:
+            async with self.value(key) as value:
+                return value
+
+    async def scenario(node, _):
+        assert await node.stub(Slow, timeout=10).read("key") == "key"
+
+    simulate(Slow(), scenario)
+
+
+@pytest.mark.parametrize("route", [["lobby", "cellar", "lobby"], ["lobby", "lobby"]], ids=["two keys", "one key"])
+def test_the_error_of_a_cycle_of_calls_names_the_key_and_the_method_that_holds_it(route):
+    errors = []
+
+    @rpcnet.service
+    class Rooms:
+        async def save(self, name, visitors):
+            pass
+
+        @rpcnet.loaded(exclusive=True, save=save)
+        async def room(self, name):
+            return []
+
+        @rpcnet.rpc
+        async def visit(self, route: list[str]) -> None:
+            async with self.room(route[0]):
+                await rpcnet.current_node().stub(Rooms).walk_on(route[1:])
+
+        @rpcnet.rpc
+        async def walk_on(self, route: list[str]) -> None:
+            try:
+                await self.visit(route)
+            except rpcnet.ResourceExhausted as error:
+                errors.append(error.message)
+                raise
+
+    async def scenario(node, _):
+        with pytest.raises(rpcnet.StatusError):
+            await node.stub(Rooms, timeout=100).visit(route)
+
+    simulate(Rooms(), scenario)
+    assert errors[0] == (
+        "Rooms.room('lobby'): the call has waited 30 s (queue_timeout) for Rooms.visit, which is inside a block of "
+        "this key. Blocks that call each other in a cycle cause this too"
+    )
+
+
 def test_a_block_inside_a_block_of_the_same_key_is_an_error():
-    service = counters()
+    service = counters(save=None)
 
     async def scenario(*_):
         async with service.value("a"), service.value("b"):
@@ -175,20 +280,21 @@ def test_a_key_must_be_like_the_key_of_a_call():
 # --- closing
 
 
-def test_the_least_recently_used_value_is_saved_before_the_next_is_loaded():
-    service = counters(max_items=2)
+def test_the_least_recently_used_value_is_closed_to_make_room():
+    service = counters(save=None, max_items=2)
 
     async def scenario(node, stub):
-        for key in "abac":
+        for key in "abacab":
             await stub.add(key)
-        assert service.log == ["load a", "load b", "save b", "load c"]
-        assert (statistics(node).items, statistics(node).evictions) == (2, 1)
+        assert service.log == ["load a", "load b", "load c", "load b"]
+        assert (statistics(node).items, statistics(node).evictions) == (2, 2)
 
     simulate(service, scenario)
 
 
-def test_a_key_whose_line_is_never_empty_does_not_keep_other_keys_out():
-    service = counters(max_items=1)
+@pytest.mark.parametrize("options", [{}, {"save": None}], ids=["with save", "without save"])
+def test_a_key_whose_line_is_never_empty_does_not_keep_other_keys_out(options):
+    service = counters(max_items=1, **options)
 
     async def keep_adding():
         while True:
@@ -206,61 +312,37 @@ def test_a_key_whose_line_is_never_empty_does_not_keep_other_keys_out():
     simulate(service, scenario)
 
 
+@pytest.mark.parametrize("options", [{}, {"save": None}], ids=["with save", "without save"])
 @pytest.mark.parametrize("idle_timeout", [0, 5])
-def test_an_idle_value_is_saved(idle_timeout):
-    service = counters(idle_timeout=idle_timeout)
+def test_an_idle_key_is_closed(idle_timeout, options):
+    service = counters(idle_timeout=idle_timeout, **options)
 
-    async def scenario(_, stub):
+    async def scenario(node, stub):
         await stub.add("key")
         await trio.sleep(max(idle_timeout - 0.1, 0))
-        assert service.rows == {}
-        await trio.sleep(0.5 if idle_timeout else 0.05)
-        assert service.rows == {"key": [0]}
+        assert statistics(node).items == bool(idle_timeout)
+        await trio.sleep(0.5)
+        assert (statistics(node).items, statistics(node).evictions) == (0, 1)
 
     simulate(service, scenario)
 
 
-def test_a_value_that_cannot_be_saved_stays_in_use_and_another_is_evicted(caplog):
-    service = counters(max_items=2)
-
-    async def scenario(node, stub):
-        service.broken.add("a")
-        for key in "abc":
-            await stub.add(key, 1)
-        assert await stub.add("a", 2) == [1, 2]
-        await trio.sleep(3)
-        service.broken.clear()
-        await trio.sleep(2)
-        assert service.rows == {"b": [1], "a": [1, 2]}
-        assert statistics(node).failed_saves > 2
-
-    simulate(service, scenario)
-    assert caplog.text.count("OSError: cannot save") == 1
-
-
-def test_a_save_that_fails_until_the_end_of_the_drain_is_a_logged_loss(caplog):
+def test_a_node_that_has_left_refuses_blocks():
     service = counters()
-    has_lost_work = watch_lost_work()
 
     async def scenario(node, stub):
-        service.broken.add("a")
-        for key in "ab":
-            await stub.add(key)
+        await stub.add("a")
         await node.leave()
-        service.broken.clear()  # The peers may have the key by now, so this is too late.
-        await trio.sleep(5)
-        assert (service.rows, statistics(node).lost) == ({"b": [0]}, 1)
-        with pytest.raises(rpcnet.Unavailable, match="is closed, because its node"):
+        with pytest.raises(rpcnet.Unavailable, match=r"Counters.value\('a'\) is closed, because its node"):
             await service.add("a")
 
     simulate(service, scenario)
-    assert "Counters.value loses the unsaved changes of 1 values: they were not saved within" in caplog.text
-    assert has_lost_work()
+    assert service.log == ["load a", "save a"]
 
 
-def test_a_call_that_outlasts_the_drain_is_cut_off_so_that_earlier_writes_are_saved():
-    service = counters()
-    has_lost_work = watch_lost_work()
+@pytest.mark.parametrize(("options", "rows"), [({}, {"key": [1]}), ({"save": None}, {})], ids=["with save", "without"])
+def test_a_call_that_outlasts_the_drain_is_cut_off_before_its_node_leaves(options, rows):
+    service = counters(**options)
 
     async def scenario(node, _):
         stub = node.stub(type(service), timeout=1000)
@@ -274,23 +356,37 @@ def test_a_call_that_outlasts_the_drain_is_cut_off_so_that_earlier_writes_are_sa
             nursery.start_soon(add_slowly)
             await trio.sleep(1)
             await node.leave()
+            assert statistics(node).items == 0
 
     simulate(service, scenario)
-    assert (service.rows, has_lost_work()) == ({"key": [1]}, False)
+    assert service.rows == rows
 
 
-def test_a_save_does_not_begin_if_the_lease_ends_before_its_task_runs():
+def test_a_save_waits_if_the_lease_has_ended_during_its_block():
     service = counters()
 
-    async def scenario(node, stub):
-        await stub.add("key")
-        [cache] = node._assembly.table.loaded.exclusive.values()
-        cache.take(RecallAll())
-        cache.take(Lease(-math.inf))
-        await trio.sleep(0.02)
-        assert service.rows == {}
-        await trio.sleep(1)  # The node renews the lease.
+    async def scenario(node, _):
+        [cache] = node._assembly.table.loaded.lines.values()
+        async with service.value("key") as value:
+            value.append(0)
+            cache.take(Lease(-math.inf))
+            ended_at = trio.current_time()
+        assert trio.current_time() > ended_at + 0.02  # The node has renewed the lease.
         assert (service.rows, statistics(node).failed_saves) == ({"key": [0]}, 0)
+
+    simulate(service, scenario)
+
+
+def test_a_value_that_was_loaded_for_a_block_that_has_given_up_does_not_stay_in_memory():
+    service = counters()
+
+    async def scenario(_, stub):
+        await stub.add("key", 1)
+        with trio.move_on_after(0.005):
+            await service.add("key", 2)
+        await trio.sleep(1)
+        service.rows["key"] = [1, 100]  # An operator changes the row.
+        assert await stub.add("key", 3) == [1, 100, 3]
 
     simulate(service, scenario)
 
@@ -301,7 +397,7 @@ def test_the_admission_of_a_withdrawn_claim_does_not_count_for_the_next_claim():
 
     async def scenario(node, stub):
         await stub.add("first")
-        [cache] = node._assembly.table.loaded.exclusive.values()
+        [cache] = node._assembly.table.loaded.lines.values()
         cache.keeper = SimpleNamespace(claim=lambda _, claim: messages.append(claim), release=messages.append)
         with trio.move_on_after(1):
             await service.add("key")
@@ -312,13 +408,13 @@ def test_the_admission_of_a_withdrawn_claim_does_not_count_for_the_next_claim():
             assert released == key_of("key")
             cache.take(Admit(released, withdrawn))
             await trio.sleep(1)
-            assert service.log == ["load first"]
+            assert service.log == ["load first", "save first"]
             cache.take(Admit(released, current))
 
     simulate(service, scenario)
 
 
-async def test_the_values_are_saved_if_a_service_crashes():
+async def test_a_save_under_way_ends_although_a_service_crashes():
     crash = trio.Event()
 
     async def fail():
@@ -326,6 +422,11 @@ async def test_the_values_are_saved_if_a_service_crashes():
         raise KeyError
 
     class Fragile(type(counters())):
+        async def save(self, key, value):
+            crash.set()
+            await trio.sleep(0.05)
+            await super().save(key, value)
+
         async def __aenter__(self):
             self.manager = trio.open_nursery()
             (await self.manager.__aenter__()).start_soon(fail)
@@ -336,7 +437,6 @@ async def test_the_values_are_saved_if_a_service_crashes():
     async def serve():
         async with rpcnet.Server(bind="127.0.0.1:0", services=[service]):
             await service.add("key")
-            crash.set()
             await trio.sleep_forever()
 
     service = Fragile()
@@ -353,6 +453,38 @@ def test_without_save_a_value_is_an_exclusive_cache():
 
     simulate(service, scenario)
     assert service.rows == {}
+
+
+def test_without_save_a_block_that_raises_keeps_its_changes():
+    @rpcnet.service
+    class Limiter:
+        @rpcnet.loaded(exclusive=True)
+        async def attempts(self, user):
+            return []
+
+        @rpcnet.rpc(key="user")
+        async def take(self, user: str, number: int) -> None:
+            async with self.attempts(user) as attempts:
+                attempts.append(number)
+                if len(attempts) > 5:
+                    raise rpcnet.ResourceExhausted("too many attempts")
+
+    service = Limiter()
+    passed = []
+
+    async def scenario(_, stub):
+        async def take(number):
+            with contextlib.suppress(rpcnet.ResourceExhausted):
+                await stub.take("ann", number)
+                passed.append(number)
+
+        async with trio.open_nursery() as nursery:
+            for number in range(20):
+                nursery.start_soon(take, number)
+        async with service.attempts("ann") as attempts:
+            assert (len(passed), sorted(attempts)) == (5, list(range(20)))
+
+    simulate(service, scenario)
 
 
 # --- kinds of methods and of nodes
@@ -423,7 +555,7 @@ def test_plain_and_asyncio_methods_hand_their_keys_over(cls):
 
 
 @pytest.mark.parametrize("cls", [Plain, InAsyncio])
-async def test_a_real_server_keeps_no_thread_for_an_open_key_and_saves_at_its_end(cls):
+async def test_a_real_server_keeps_no_thread_for_an_open_key_and_saves_each_block(cls):
     rows = {}
     async with rpcnet.Server(bind="127.0.0.1:0", services=[cls(rows)]) as server:
         async with rpcnet.connect(server.address) as connection:
@@ -434,8 +566,7 @@ async def test_a_real_server_keeps_no_thread_for_an_open_key_and_saves_at_its_en
             async with trio.open_nursery() as nursery:
                 for _ in range(60):
                     nursery.start_soon(connection.stub(cls).increment, 0)
-        assert rows == {}
-    assert rows == {**dict.fromkeys(range(50), 1), 0: 61}
+        assert rows == {**dict.fromkeys(range(50), 1), 0: 61}
 
 
 def test_a_subclass_may_override_the_save_and_the_load():
@@ -477,7 +608,7 @@ def test_a_value_cannot_be_used_while_its_service_is_entered():
             pass
 
     async def scenario(cluster):
-        with pytest.raises(RuntimeError, match="has no values before its node has started"):
+        with pytest.raises(RuntimeError, match="no block can begin before its node has started"):
             await cluster.start(1, services=lambda _: [Early()])
 
     run(scenario)
