@@ -1,56 +1,39 @@
-"""Shopping carts in memory, which are saved to SQLite before their keys move: ``rpcnet run examples.carts:Carts``.
+"""Shopping carts that survive any crash: ``rpcnet run examples.carts:Carts --store carts.db``.
 
-A node only opens carts while it is writable. With three nodes, give all of them the strategy ``StaticQuorum(2)``, so
-that they become writable again without an operator when a partition has ended.
+For nodes on several machines, give all of them the same ``--store postgresql://HOST/DATABASE``.
 """
 
-import json
-import logging
-import sqlite3
-from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import rpcnet
 
 
 @dataclass
 class Cart:
-    """The items of a user, and the version of the row that they were loaded from."""
+    """What a user is about to buy."""
 
-    items: list[str]
-    version: int
+    items: list[str] = field(default_factory=list)
 
 
 @rpcnet.service
 class Carts:
-    """Keeps the cart of each user in one process of the cluster."""
+    """Keeps the cart of each user in the node's store."""
 
-    def __init__(self, path: str = "carts.db") -> None:
-        self._path = path
-        self._execute("CREATE TABLE IF NOT EXISTS carts (user TEXT PRIMARY KEY, items TEXT, version INTEGER)")
-
-    def _execute(self, statement: str, **values: object) -> list[tuple[str, int]]:
-        with closing(sqlite3.connect(self._path)) as database, database:
-            return database.execute(statement, values).fetchall()
-
-    def save(self, user: str, cart: Cart) -> None:
-        """Store a cart, unless another node has stored it since it was loaded, as after a partition."""
-        upsert = """INSERT INTO carts VALUES (:user, :items, :version + 1) ON CONFLICT (user)
-            DO UPDATE SET items = :items, version = :version + 1 WHERE version = :version RETURNING items, version"""
-        if not self._execute(upsert, user=user, items=json.dumps(cart.items), version=cart.version):
-            # Do not raise: the save would be tried again, and the stale cart would stay open for ever.
-            logging.getLogger("carts").error("the cart of %s was stale, and is dropped: %s", user, cart.items)
-
-    @rpcnet.loaded(exclusive=True, save=save, idle_timeout=60)
-    def cart(self, user: str) -> Cart:
-        """Load a cart, or begin an empty one."""
-        rows = self._execute("SELECT items, version FROM carts WHERE user = :user", user=user)
-        items, version = rows[0] if rows else ("[]", 0)
-        return Cart(json.loads(items), version)
+    @rpcnet.stored("carts")
+    def cart(self, _user: str) -> Cart:
+        """Return the cart of a new user."""
+        return Cart()
 
     @rpcnet.rpc(key="user")
-    def add(self, user: str, item: str) -> list[str]:
+    async def add(self, user: str, item: str) -> list[str]:
         """Add an item to a cart, and return all its items."""
-        with self.cart(user) as cart:
+        async with self.cart(user) as cart:
             cart.items.append(item)
-            return list(cart.items)  # The result is sent after the block, when the cart may have changed.
+        return cart.items
+
+    @rpcnet.rpc(key="user")
+    async def check_out(self, user: str) -> list[str]:
+        """Remove a cart, and return its items."""
+        async with self.cart(user) as cart:
+            await self.cart(user).delete()
+        return cart.items
