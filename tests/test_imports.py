@@ -245,6 +245,85 @@ def test_a_node_imports_the_support_for_pydantic_and_batches_only_if_the_program
     assert "rpcnet._types.pydantic_classes" in found
 
 
+WITHOUT_STORED_VALUES = """
+import rpcnet, trio
+
+@rpcnet.service
+class Rooms:
+    @rpcnet.loaded(exclusive={exclusive})
+    async def room(self, name: str) -> list[str]:
+        return []
+
+    @rpcnet.rpc
+    async def enter(self, name: str) -> None:
+        async with self.room(name):
+            pass
+
+async def main():
+    async with rpcnet.Node(bind="127.0.0.1:0", services=[Rooms()]) as node:
+        await node.stub(Rooms).enter("lobby")
+        assert node.statistics().store is None
+
+trio.run(main)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("exclusive", [False, True])
+def test_a_program_without_stored_values_imports_none_of_their_modules(exclusive: bool) -> None:
+    found = imported_by(WITHOUT_STORED_VALUES.format(exclusive=exclusive))
+    assert {name for name in found if name.startswith("rpcnet.") and "store" in name} == set()
+    assert {"sqlite3", "psycopg"} & found == set()
+
+
+WITH_STORED_VALUES = """
+import dataclasses, sys, rpcnet, trio
+
+@dataclasses.dataclass
+class Cart:
+    items: list[str]
+
+@rpcnet.service
+class Carts:
+    @rpcnet.stored("carts")
+    def cart(self, user: str) -> Cart:
+        return Cart([])
+
+    @rpcnet.rpc
+    def ping(self) -> None:
+        pass
+
+    @rpcnet.rpc
+    def in_thread(self) -> None:
+        with self.cart("ann") as cart:
+            cart.items.append("tea")
+        assert self.cart("ann").get() and list(self.cart.keys())
+
+    @rpcnet.rpc
+    async def in_task(self) -> None:
+        async with rpcnet.together(self.cart("ann"), self.cart("bob")) as (cart, _):
+            cart.items.append("jam")
+        await self.cart("bob").delete()
+
+async def main():
+    async with rpcnet.Node(bind="127.0.0.1:0", services=[Carts()], store={store!r}) as node:
+        carts = node.stub(Carts, timeout=120)
+        await carts.ping()  # The caller is in this process too, and has imports of its own.
+        before = set(sys.modules)
+        await carts.in_thread()
+        await carts.in_task()
+        assert set(sys.modules) == before, set(sys.modules) - before
+
+trio.run(main)
+"""
+
+
+@pytest.mark.slow
+def test_a_call_with_stored_values_imports_nothing_and_sqlite_needs_no_psycopg(tmp_path: Path) -> None:
+    found = imported_by(WITH_STORED_VALUES.format(store=str(tmp_path / "carts.db")))
+    assert {"sqlite3", "psycopg"} & found == {"sqlite3"}
+
+
 RESUMING_SCRIPT = """
 import dataclasses, pathlib, pickle, rpcnet, rpcnet.ext.sync
 
