@@ -17,7 +17,7 @@ import rpcnet
 from .ledger import shared
 from .plans import ITEMS
 from .runtimes import RUNTIMES, Thread, Trio
-from .state import exclusive_loader, holding, loader
+from .state import exclusive_loader, holding, loader, stored_method, storing
 from .values import VALUES, Trap
 from .work import SECRET, Work
 
@@ -281,7 +281,15 @@ def service_name(handler_name, value_name):
 
 @functools.cache
 def service_class(
-    name, allow=None, key=None, *, holds_values=False, is_exclusive=False, service_concurrency=None, **limits
+    name,
+    allow=None,
+    key=None,
+    *,
+    holds_values=False,
+    is_exclusive=False,
+    stores_values=False,
+    service_concurrency=None,
+    **limits,
 ):
     """Return a service. The options apply to all methods but the probe."""
     handler_name, value_name = name.split("_with_")
@@ -290,6 +298,8 @@ def service_class(
     declared = type("Refused", (rpcnet.ApplicationError,), {"__annotations__": {"value": kind.annotation}})
     probe, *methods = (plain_methods if runtime is Thread else async_methods)(runtime, kind, declared)
     wrap = holding if holds_values else lambda method: method
+    if stores_values:
+        wrap = storing
     methods = [batched_method(runtime, kind, declared, wrap)] if handler.is_batched else map(wrap, methods)
     if key is not None:
         limits.setdefault("end_if_moved", False)
@@ -299,6 +309,8 @@ def service_class(
     members["probe"] = rpcnet.rpc(idempotent=True)(probe)
     if holds_values:
         members["held"] = exclusive_loader(runtime) if is_exclusive else loader(runtime)
+    if stores_values:
+        members["kept"] = stored_method(name)
     if handler.has_around:
         members["around"] = rpcnet.around_calls(_AROUND[handler.runtime])
     return rpcnet.service(name=name, asyncio=handler.runtime == "asyncio", concurrency=service_concurrency)(

@@ -2,11 +2,14 @@
 
 import math
 import re
+import sqlite3
 from collections import Counter
+from contextlib import closing
 from itertools import pairwise
 
 from .caller_process import CALLERS
 from .plans import TOKEN
+from .state import store_of
 from .work import SECRET
 
 STATUS_OF = {"declared": "FAILED_PRECONDITION", "other": "INTERNAL", "exit": "INTERNAL", "nested": "NOT_FOUND"}
@@ -167,6 +170,21 @@ def every_use_of_a_loaded_value_has_ended(scene, calls):
     scene.wait_for("the loaded values are counted and closed", is_closed)
 
 
+def the_store_has_exactly_the_blocks_that_have_ended_normally(scene, calls):
+    find = scene.ledger.find
+    committed = {entry.key for entry in find("committed")}  # The rows are read later, so they include these.
+    with closing(sqlite3.connect(store_of(scene.ledger), timeout=LONGEST_WAIT)) as database:
+        rows = {key.decode() for (key,) in database.execute("SELECT key FROM rpcnet_values")}
+    assert committed <= rows, "a block has ended normally, and its row is missing"
+    assert not {entry.key for entry in find("rolled_back")} & rows, "a block has raised, and has left a row"
+    counts = [(entry.service, entry.count) for entry in find("counted")]
+    assert len(set(counts)) == len(counts), "two blocks of a key have begun on the same value"
+    for call in calls:
+        if call.answer.status == "OK" and call.plan.method != "probe":
+            began_at = call.starts[0].at
+            assert any(began_at < each.at < call.answer.at for each in find("committed")), "an answer before its commit"
+
+
 def metrics_count_each_call(scene, report, calls):
     """Compare the counters with the answers."""
     for method in {plan.full_name for plan in scene.plans}:
@@ -188,6 +206,8 @@ def check(scene):
                 error.add_note(f"{call.plan}\n{call.answer}")
                 raise
     nothing_else_is_logged(scene)
+    if scene.stage.setup.stores_values:
+        the_store_has_exactly_the_blocks_that_have_ended_normally(scene, calls)
     if scene.stage.state != "ended":
         report = scene.stage.report()
         nothing_else_has_restarted(scene, report)

@@ -1,9 +1,11 @@
-"""Services with state: handlers that hold a loaded value, and a periodic method."""
+"""Services with state: handlers that hold a loaded or a stored value, and a periodic method."""
 
 import contextlib
 import functools
 import inspect
 import itertools
+import os
+from pathlib import Path
 from types import SimpleNamespace
 
 import rpcnet
@@ -30,7 +32,7 @@ def loader(runtime):
 
 
 def exclusive_loader(runtime):
-    """Return such a method with ``exclusive=True``, whose values are closed by their save."""
+    """Return such a method with ``exclusive=True``, whose values are closed by the save of their block."""
 
     def load(self, key):
         return SimpleNamespace(is_open=True)
@@ -79,6 +81,11 @@ def holding(method):
                 async for result in results:
                     yield result
 
+    return _like(method, plain, generator, coroutine, async_generator)
+
+
+def _like(method, plain, generator, coroutine, async_generator):
+    """Return the function that is of the same kind as a method, with the method's name and signature."""
     kinds = {
         inspect.isgeneratorfunction: generator,
         inspect.iscoroutinefunction: coroutine,
@@ -87,7 +94,84 @@ def holding(method):
     return functools.wraps(method)(next((like for is_kind, like in kinds.items() if is_kind(method)), plain))
 
 
-def ticker(runtime_name):
+def store_of(ledger):
+    """Return the SQLite file of the node that writes into a ledger."""
+    return Path(ledger.path).with_suffix(".db")
+
+
+def stored_method(name):
+    def kept(self, key: str) -> dict[str, int]:
+        return {"count": 0}
+
+    return rpcnet.stored(name)(kept)
+
+
+class _NotedBlock:
+    """The block of a new key. The ledger learns whether its body has raised, and whether it has been committed."""
+
+    def __init__(self, service):
+        self._service = service
+        self.key = f"{os.getpid()}-{next(_keys)}"
+
+    @contextlib.contextmanager
+    def body(self, value):
+        value["count"] += 1
+        try:
+            yield
+        except BaseException:
+            shared().note("rolled_back", key=self.key)
+            raise
+
+    def note_committed(self):
+        shared().note("committed", key=self.key)
+
+    def note_counted(self, value):
+        shared().note("counted", service=type(self._service).__name__, count=value["count"])
+
+    @contextlib.contextmanager
+    def in_thread(self):
+        with self._service.kept("shared") as value:
+            value["count"] += 1
+        self.note_counted(value)
+        with self._service.kept(self.key) as value, self.body(value):
+            yield
+        self.note_committed()
+
+    @contextlib.asynccontextmanager
+    async def in_task(self):
+        async with self._service.kept("shared") as value:
+            value["count"] += 1
+        self.note_counted(value)
+        async with self._service.kept(self.key) as value:
+            with self.body(value):
+                yield
+        self.note_committed()
+
+
+def storing(method):
+    """Return a handler of any kind and shape that counts itself in a shared key, and then runs inside a block."""
+
+    def plain(self, *args):
+        with _NotedBlock(self).in_thread():
+            return method(self, *args)
+
+    def generator(self, *args):
+        with _NotedBlock(self).in_thread():
+            yield from method(self, *args)
+
+    async def coroutine(self, *args):
+        async with _NotedBlock(self).in_task():
+            return await method(self, *args)
+
+    async def async_generator(self, *args):
+        async with _NotedBlock(self).in_task(), contextlib.aclosing(method(self, *args)) as results:
+            async for result in results:
+                yield result
+
+    return _like(method, plain, generator, coroutine, async_generator)
+
+
+def ticker(runtime_name, *, stores_values=False):
     """Return a service whose first run fails, and whose second one goes on until the node drains."""
     runtime = RUNTIMES[runtime_name]
 
@@ -110,5 +194,8 @@ def ticker(runtime_name):
         with running():
             await runtime.until(lambda: shared().find("draining"))
 
-    tick = rpcnet.periodic(every=0.05)(in_thread if runtime is Thread else in_task)
-    return rpcnet.service(asyncio=runtime_name == "asyncio")(type("Ticker", (), {"tick": tick}))()
+    tick = in_thread if runtime is Thread else in_task
+    members = {"tick": rpcnet.periodic(every=0.05)(storing(tick) if stores_values else tick)}
+    if stores_values:
+        members["kept"] = stored_method("ticks")
+    return rpcnet.service(asyncio=runtime_name == "asyncio")(type("Ticker", (), members))()
