@@ -31,9 +31,10 @@ from psycopg.pq.abc import PGresult
 from rpcnet._util.hidden import Hidden, hides_variables
 
 from .database import FORMAT, LOCK_TIMEOUT, Database
-from .rows import ABSENT, Row, StoreError, Write
+from .rows import ABSENT, NO_VERSION, Row, StoreError, Write
 
-_CONNECT_TIMEOUT = 5
+_DEFAULTS = {"connect_timeout": 5, "fallback_application_name": "rpcnet", "target_session_attrs": "read-write"}
+"""A standby would answer reads and confirmations with stale rows."""
 _CREATION_LOCK = 0x7270636E6574
 """The number of the advisory lock under which the tables are created: "rpcnet" in ASCII."""
 _SESSION = f"""
@@ -55,7 +56,7 @@ statement be planned once, and make it use the index even if the table was small
 _UPDATE = """UPDATE rpcnet_values SET
     version = versions[i], schema = schemas[i], value = encoded[i],
     alarm_at = alarms_at[i], alarm_fired = alarms_fired[i],
-    alarm_due = CASE WHEN alarm_at = alarms_at[i] THEN alarm_due ELSE alarms_at[i] END,
+    alarm_retry = CASE WHEN alarm_at = alarms_at[i] THEN alarm_retry END,
     alarm_attempts = CASE WHEN alarm_at = alarms_at[i] THEN alarm_attempts ELSE 0 END
     WHERE name = names[i] AND key = keys[i] AND version = expected[i]"""
 _TABLES = f"""
@@ -67,10 +68,12 @@ _TABLES = f"""
     );
     CREATE TABLE IF NOT EXISTS rpcnet_values (
         name text COLLATE "C" NOT NULL, key bytea NOT NULL, version bigint NOT NULL, schema integer NOT NULL,
-        alarm_at bigint, alarm_fired bigint, alarm_due bigint, alarm_attempts integer NOT NULL, value bytea NOT NULL,
+        alarm_at bigint, alarm_fired bigint, alarm_retry bigint, alarm_attempts integer NOT NULL, value bytea NOT NULL,
         PRIMARY KEY (name, key)
     ) WITH (fillfactor = 80);
-    CREATE INDEX IF NOT EXISTS rpcnet_alarms ON rpcnet_values (name, alarm_due) WHERE alarm_due IS NOT NULL;
+    CREATE INDEX IF NOT EXISTS rpcnet_alarms ON rpcnet_values (name, alarm_at)
+        WHERE alarm_retry IS NULL AND alarm_at IS NOT NULL;
+    CREATE INDEX IF NOT EXISTS rpcnet_retries ON rpcnet_values (name, alarm_retry) WHERE alarm_retry IS NOT NULL;
     CREATE TABLE IF NOT EXISTS rpcnet_tokens (token bigint PRIMARY KEY, written_at bigint NOT NULL);
     CREATE OR REPLACE FUNCTION rpcnet_commit_1(
         units bigint[], alone boolean[], names text[], keys bytea[], expected bigint[], versions bigint[],
@@ -82,7 +85,7 @@ _TABLES = f"""
         i integer;
     BEGIN
         FOR i IN 1 .. cardinality(units) LOOP
-            IF versions[i] IS NULL THEN
+            IF versions[i] IS NULL AND alone[i] THEN
                 PERFORM WHERE expected[i] = coalesce(
                     (SELECT version FROM rpcnet_values WHERE name = names[i] AND key = keys[i]), 0
                 );
@@ -101,7 +104,7 @@ _TABLES = f"""
             END IF;
         END LOOP;
         FOREACH i IN ARRAY locked LOOP
-            IF units[i] = ANY (refused) THEN
+            IF units[i] = ANY (refused) OR versions[i] IS NULL THEN
                 DELETE FROM rpcnet_values WHERE name = names[i] AND key = keys[i] AND version = 0;
             ELSIF versions[i] = 0 THEN
                 DELETE FROM rpcnet_values WHERE name = names[i] AND key = keys[i];
@@ -115,9 +118,11 @@ _TABLES = f"""
 """  # noqa: S608 - constants
 _COMMIT = "SELECT unnest(rpcnet_commit_1($1, $2, $3, $4, $5, $6, $7, $8, $9, $10))"
 # With `LIMIT`, each key is looked up by itself, even if the plan was made while the table was small.
-_READ = """SELECT position, version, schema, value, alarm_at, alarm_fired
+_LOOKUP = """SELECT position, {}
     FROM unnest($1::text[], $2::bytea[]) WITH ORDINALITY AS wanted (name, key, position),
     LATERAL (SELECT * FROM rpcnet_values WHERE name = wanted.name AND key = wanted.key LIMIT 1) AS found"""
+_READ = _LOOKUP.format("version, schema, value, alarm_at, alarm_fired")
+_VERSIONS = _LOOKUP.format("version")
 _OIDS = {bool: 16, bytes: 17, int: 20, str: 25}
 """PostgreSQL's numbers for ``boolean``, ``bytea``, ``bigint`` and ``text``."""
 _COMMIT_TYPES = (int, bool, str, bytes, int, int, int, int, int, bytes)
@@ -126,7 +131,7 @@ _BIGINT = struct.Struct("!iq")
 _ARRAY_HEAD = struct.Struct("!iiIii")
 
 
-def _store_error(error: psycopg.Error) -> StoreError:
+def _store_error(error: Exception) -> StoreError:
     """Return an error with the first line of psycopg's message. Further lines may quote a row."""
     return StoreError(str(error).partition("\n")[0] or type(error).__name__)
 
@@ -136,11 +141,12 @@ def _settings_in(url: Hidden[str]) -> dict[str, Any]:
     """Return the settings in a URL, with rpcnet's defaults."""
     # libpq would read the rest of a password with one of these characters as the host, and quote it in its errors.
     credentials, _, _ = url.reveal().partition("://")[2].partition("?")[0].rpartition("@")
-    is_ambiguous = "@" in credentials or "/" in credentials
+    after_question_mark = url.reveal().partition("?")[2]
+    is_ambiguous = "@" in credentials or "/" in credentials or "@" in after_question_mark
     with suppress(psycopg.Error):
         settings = conninfo_to_dict(url.reveal())
         if not is_ambiguous and all(port.isdigit() for port in str(settings.get("port", 0)).split(",") if port):
-            return {"connect_timeout": _CONNECT_TIMEOUT, "fallback_application_name": "rpcnet", **settings}
+            return {**_DEFAULTS, **settings, "client_encoding": "utf8"}
     raise StoreError(
         "the URL is not valid. It has the form postgresql://user:password@host:port/database, in which special "
         "characters are percent-encoded, such as @ as %40 and / as %2F"
@@ -160,14 +166,16 @@ def name_in_messages(url: Hidden[str]) -> str:
 @hides_variables
 def _connect(url: Hidden[str]) -> psycopg.Connection[Any]:
     try:
-        return psycopg.connect(**_settings_in(url), autocommit=True, client_encoding="utf8")
-    except psycopg.Error as error:
+        return psycopg.connect(**_settings_in(url), autocommit=True)
+    except (psycopg.Error, OSError) as error:
         failure = _store_error(error)
     raise failure  # Outside of the `except`, because psycopg's error refers to the settings.
 
 
 class PostgreSQL(Database):
     """A connection to a server, which is opened at its first request."""
+
+    among_claimed = "key = ANY (ARRAY({} FOR UPDATE SKIP LOCKED))"
 
     def __init__(self, url: Hidden[str]) -> None:
         self._url = url
@@ -176,8 +184,15 @@ class PostgreSQL(Database):
     async def _open(self) -> _Session:
         if self._session is None:
             limiter = trio.CapacityLimiter(1)  # The application may have filled the default limiter.
-            connection = await trio.to_thread.run_sync(_connect, self._url, abandon_on_cancel=True, limiter=limiter)
-            self._session = _Session(connection)
+            try:
+                connection = await trio.to_thread.run_sync(_connect, self._url, abandon_on_cancel=True, limiter=limiter)
+            except RuntimeError as error:  # The operating system has refused another thread.
+                raise _store_error(error) from None
+            try:
+                self._session = _Session(connection)
+            except OSError as error:  # The process has no descriptor left.
+                connection.close()
+                raise _store_error(error) from None
             await self._session.run_script(_SESSION)
         return self._session
 
@@ -198,6 +213,13 @@ class PostgreSQL(Database):
         for position, *fields in await (await self._open()).query_arrays(_READ, (str, bytes), keys):
             rows[position - 1] = Row(*fields)
         return rows
+
+    async def versions(self, keys: Sequence[tuple[str, bytes]]) -> list[int]:
+        """Return the version for each pair of a name and a key."""
+        versions = [NO_VERSION] * len(keys)
+        for position, version in await (await self._open()).query_arrays(_VERSIONS, (str, bytes), keys):
+            versions[position - 1] = version
+        return versions
 
     async def commit(self, units: Sequence[Sequence[Write]]) -> set[int]:
         """Apply writes in one transaction, and return the indexes of the units that were refused."""

@@ -34,20 +34,21 @@ _TABLES = (
     # The value comes last, so that the other columns of a large row can be read without it.
     """CREATE TABLE rpcnet_values (
         name TEXT NOT NULL, key BLOB NOT NULL, version INTEGER NOT NULL, schema INTEGER NOT NULL,
-        alarm_at INTEGER, alarm_fired INTEGER, alarm_due INTEGER, alarm_attempts INTEGER NOT NULL, value BLOB NOT NULL,
-        PRIMARY KEY (name, key)
+        alarm_at INTEGER, alarm_fired INTEGER, alarm_retry INTEGER, alarm_attempts INTEGER NOT NULL,
+        value BLOB NOT NULL, PRIMARY KEY (name, key)
     ) STRICT""",
-    "CREATE INDEX rpcnet_alarms ON rpcnet_values (name, alarm_due) WHERE alarm_due IS NOT NULL",
+    "CREATE INDEX rpcnet_alarms ON rpcnet_values (name, alarm_at) WHERE alarm_retry IS NULL AND alarm_at IS NOT NULL",
+    "CREATE INDEX rpcnet_retries ON rpcnet_values (name, alarm_retry) WHERE alarm_retry IS NOT NULL",
     "CREATE TABLE rpcnet_tokens (token INTEGER PRIMARY KEY, written_at INTEGER NOT NULL) STRICT",
 )
 _READ = "SELECT version, schema, value, alarm_at, alarm_fired FROM rpcnet_values WHERE name = ? AND key = ?"
 _VERSION = "SELECT version FROM rpcnet_values WHERE name = ? AND key = ?"
 _DELETE = "DELETE FROM rpcnet_values WHERE name = ? AND key = ? AND version = ?"
-_INSERT = "INSERT INTO rpcnet_values VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?5, 0, ?7) ON CONFLICT DO NOTHING"
+_INSERT = "INSERT INTO rpcnet_values VALUES (?1, ?2, ?3, ?4, ?5, ?6, NULL, 0, ?7) ON CONFLICT DO NOTHING"
 # An alarm whose time stays the same keeps its backoff.
 _UPDATE = """UPDATE rpcnet_values SET
         version = ?3, schema = ?4, alarm_at = ?5, alarm_fired = ?6, value = ?7,
-        alarm_due = CASE WHEN alarm_at IS ?5 THEN alarm_due ELSE ?5 END,
+        alarm_retry = CASE WHEN alarm_at IS ?5 THEN alarm_retry END,
         alarm_attempts = CASE WHEN alarm_at IS ?5 THEN alarm_attempts ELSE 0 END
     WHERE name = ?1 AND key = ?2 AND version = ?8"""
 
@@ -59,6 +60,8 @@ class SQLite(Database):
         path: the absolute path; None for a database in memory, which a simulation uses without a thread.
         may_create: whether a missing file is created. A node only does that at its start.
     """
+
+    among_claimed = "key IN ({})"
 
     def __init__(self, path: str | None, *, may_create: bool) -> None:
         self._path = path
@@ -79,6 +82,10 @@ class SQLite(Database):
     async def read(self, keys: Sequence[tuple[str, bytes]]) -> list[Row]:
         """Return the row for each pair of a name and a key."""
         return await self._run(lambda file: file.read(keys))
+
+    async def versions(self, keys: Sequence[tuple[str, bytes]]) -> list[int]:
+        """Return the version for each pair of a name and a key."""
+        return await self._run(lambda file: [file.version(*key) for key in keys])
 
     async def commit(self, units: Sequence[Sequence[Write]]) -> set[int]:
         """Apply writes in one transaction, and return the indexes of the units that were refused."""
@@ -111,7 +118,9 @@ class SQLite(Database):
                     raise StoreError("the connection is closed")
                 if self._file is None:
                     self._file = _File(self._path, may_create=self._may_create)
-                return request(self._file)
+                result = request(self._file)
+                self._file.check_path()
+                return result
         except (sqlite3.Error, OSError) as error:
             raise StoreError(str(error)) from None
         finally:
@@ -141,6 +150,8 @@ class _File:
         uri = ":memory:" if path is None else f"{Path(path).as_uri()}?mode={'rwc' if may_create else 'rw'}"
         self.connection = sqlite3.connect(uri, timeout=LOCK_TIMEOUT, autocommit=True, check_same_thread=False, uri=True)
         try:
+            self._path = path
+            self._inode = None if path is None else Path(path).stat().st_ino
             if path is not None and is_missing:
                 Path(path).chmod(0o600)  # SQLite gives its log the same permissions.
             self.connection.execute("PRAGMA synchronous = FULL")
@@ -148,6 +159,11 @@ class _File:
         except BaseException:
             self.connection.close()
             raise
+
+    def check_path(self) -> None:
+        """Raise if the file was removed or replaced. SQLite would go on with the old file, which nobody can open."""
+        if self._path is not None and Path(self._path).stat().st_ino != self._inode:
+            raise StoreError("the file was replaced")
 
     @contextmanager
     def _transaction(self) -> Generator[None]:
@@ -192,8 +208,8 @@ class _File:
 
     def commit(self, units: Sequence[Sequence[Write]]) -> set[int]:
         writes = [write for unit in units for write in unit]
-        # Confirmations need no lock, and a single statement is a transaction by itself.
-        if len(writes) == 1 or all(write.row is None for write in writes):
+        # Confirmations of single keys need no lock, and a single statement is a transaction by itself.
+        if len(writes) == 1 or (len(writes) == len(units) and all(write.row is None for write in writes)):
             return self._apply_all(units)
         with self._transaction():
             return self._apply_all(units)
@@ -207,10 +223,12 @@ class _File:
                 refused.add(index)
         return refused
 
+    def version(self, name: str, key: bytes) -> int:
+        rows = self.connection.execute(_VERSION, (name, key)).fetchall()
+        return rows[0][0] if rows else NO_VERSION
+
     def _has_version(self, write: Write) -> bool:
-        rows = self.connection.execute(_VERSION, (write.name, write.key)).fetchall()
-        version: int = rows[0][0] if rows else NO_VERSION
-        return version == write.expected
+        return self.version(write.name, write.key) == write.expected
 
     def _apply(self, write: Write) -> bool:
         """Apply one write, and return whether its row had the expected version."""

@@ -54,6 +54,9 @@ class Table(Protocol):
     async def read(self, key: StoredKey) -> Row:
         """Read a row from the store."""
 
+    def alarm_time(self, value: object, key: StoredKey) -> int | None:
+        """Return the time of a value's alarm for its row."""
+
 
 class StoredKey:
     """A key that has been checked. As a string, it is the label for messages."""
@@ -74,9 +77,23 @@ class StoredKey:
 class _Part:
     """What a block does with one of its keys."""
 
-    __slots__ = ("base", "basis", "block", "copy", "is_deleted", "is_fresh", "key", "next_copy", "state", "written")
+    __slots__ = (
+        "alarm_fired",
+        "base",
+        "basis",
+        "block",
+        "copy",
+        "is_deleted",
+        "is_fresh",
+        "key",
+        "next_copy",
+        "state",
+        "written",
+    )
     state: KeyState
     copy: Copy
+    alarm_fired: int | None
+    """The latest time for which the key's alarm has run, including a run in this block."""
 
     def __init__(self, key: StoredKey) -> None:
         self.key = key
@@ -93,9 +110,10 @@ class _Part:
         """The new row, without its version; None if the block only needs a confirmation."""
         self.next_copy: Copy | None = None
 
-    def join(self, runner: object) -> bool:
+    def join(self, runner: object, *, has_other_keys: bool = False) -> bool:
         """Join the line of the key, and return whether the block may begin."""
         block = Block(self.key.typed, runner)
+        block.has_other_keys = has_other_keys
         may_begin = self.key.table.lines.join(block, self.key.text)
         self.block = block
         return may_begin
@@ -129,6 +147,7 @@ class _Part:
         """Make the block's own copy of the value."""
         table = self.key.table
         base: Any = self.base
+        self.alarm_fired = base.alarm_fired
         spare = None if self.basis is None else self.basis.copy
         if self.basis is not None and spare is not None:
             self.copy = spare
@@ -151,8 +170,13 @@ class _Part:
             return
         before = base.value if base.schema == self.copy.schema else b""
         value, self.next_copy = self.key.table.codec.encode(self.copy, before, self.key)
-        if must_write or value != before:
-            self.written = Row(NO_VERSION, self.copy.schema, value, UNEXAMINED, base.alarm_fired)
+        alarm_at = self.key.table.alarm_time(self.copy.value, self.key)
+        if alarm_at == self.alarm_fired:
+            alarm_at = None
+        # A node without the alarm leaves the time of an unchanged value alone.
+        has_new_alarm = alarm_at not in (UNEXAMINED, base.alarm_at) or self.alarm_fired != base.alarm_fired
+        if must_write or value != before or has_new_alarm:
+            self.written = Row(NO_VERSION, self.copy.schema, value, alarm_at, self.alarm_fired)
 
     def new_change(self, outcome: Pending[None]) -> Change:
         """Return a change that confirms the version on which the block has begun."""
@@ -186,9 +210,11 @@ class Transaction:
     Args:
         keys: the keys, in the application's order.
         only_deletes: whether the block removes its rows without reading their values.
+        creates: whether a key without a row gets its first value. Otherwise entering returns an empty list for it.
     """
 
-    def __init__(self, keys: Sequence[StoredKey], *, only_deletes: bool = False) -> None:
+    def __init__(self, keys: Sequence[StoredKey], *, only_deletes: bool = False, creates: bool = True) -> None:
+        self._creates = creates
         self._owner = keys[0].table.lines.owner
         self._only_deletes = only_deletes
         self._position: Position | None = None
@@ -221,9 +247,13 @@ class Transaction:
         try:
             if not self._try_to_begin(runner):
                 run_from_thread(partial(self._begin, runner, inherited_deadline()), self._owner.token)
-            return self._decode()
         except BaseException:
             self._leave()
+            raise
+        try:
+            return self._decode()
+        except BaseException as error:  # Like an error of the body, it may be an answer, such as "no such account".
+            self.__exit__(None, error, None)
             raise
 
     async def __aenter__(self) -> list[Any]:
@@ -233,9 +263,13 @@ class Transaction:
         try:
             if not self._try_to_begin(runner):
                 await self._begin(runner, None)
-            return self._decode()
         except BaseException:
             self._leave()
+            raise
+        try:
+            return self._decode()
+        except BaseException as error:  # As in `__enter__`.
+            await self.__aexit__(None, error, None)
             raise
 
     def _try_to_begin(self, runner: object) -> bool:
@@ -246,7 +280,7 @@ class Transaction:
         """Wait in the line of each key, and then get the rows. The second argument is None in a task."""
         for part in self._parts:
             if part.block is None:
-                part.join(runner)
+                part.join(runner, has_other_keys=part is not self._parts[0])
             block: Any = part.block
             if block.is_running:
                 continue
@@ -265,7 +299,8 @@ class Transaction:
                 await part.basis.outcome.wait()
 
     def _decode(self) -> list[Any]:
-        if self._only_deletes:
+        is_absent = self._parts[0].base is ABSENT
+        if self._only_deletes or (is_absent and not self._creates):
             for part in self._parts:
                 part.is_deleted = True
             return []
