@@ -1,7 +1,7 @@
 """The rules of calls hold for handlers that run inside the block of a stored value, and each block is a transaction.
 
-These cases have every caller, handler, shape, server middleware and ordinary ending, but not every pair. Each row shares
-one node.
+These cases have every caller, handler and shape, middleware, and every ordinary ending, but not every pair. Each row
+shares one node.
 """
 
 import contextlib
@@ -31,7 +31,7 @@ IN_TRIO = USUAL | {"place": ["node"], "handler": handlers_of("trio")}
 IN_ASYNCIO = USUAL | {"place": ["asyncio_node"], "handler": handlers_of("asyncio"), "caller": ["asyncio"]}
 IN_THREADS = USUAL | {"place": ["callback_node"], "handler": handlers_of("thread"), "caller": ["blocking"]}
 IN_WORKER = USUAL | {"place": ["worker"], "handler": handlers_of("thread"), "ending": PLAIN}
-ONE_CASE = {"server_middleware": ["passes"], "shape": ["unary"]}
+ONE_CASE = {"caller": ["trio"], "server_middleware": ["passes"], "shape": ["unary"], "value": ["number"]}
 ROWS = {
     "trio": IN_TRIO | {"caller": ["trio", "gateway"]},
     "asyncio": IN_ASYNCIO,

@@ -26,6 +26,9 @@ class Work:
         slot: the position in its batch; None if the handler is not batched.
     """
 
+    reuses_results = True
+    """False in a process whose handlers wait for a save or a commit between making a result and handing it over."""
+
     def __init__(self, runtime, kind, argument, slot=None):
         self.call = kind.read(argument)
         self.plan = plan_of(self.call // 1000) if self.call else None
@@ -83,6 +86,8 @@ class Work:
         return KeyError(SECRET)
 
     def _hand_over(self, number):
+        if not self.reuses_results:
+            return watch(self.plan.value.make(number))
         value = self.plan.value.reused(number, self._slot or 0)
         self._runtime.soon(self.plan.value.spoil, value)
         return value
