@@ -1,8 +1,10 @@
 """Runs the method of an alarm inside a block of its key. ``_assembly/alarms.py`` finds the keys that are due.
 
 The block decides whether the method runs. It asks ``at`` again, and compares the answer with its own clock and with the
-time that has fired, which the row remembers. The commit stores that time together with the method's changes. So a call
-that is repeated, early or out of date does nothing.
+time that has fired, which the row remembers. So a call that is repeated, early or out of date does nothing.
+
+The commit only stores a time as fired if the value still gives that time. If the method has cleared or moved its time,
+the value itself prevents a second run. A later block may then ask for the same time again, and that alarm must run too.
 """
 
 from __future__ import annotations
@@ -87,29 +89,36 @@ class Alarm:
         key = self._key_from(encoded)
         with self._counting(key) as delays:
             async with (block := Transaction([key], creates=False)) as values:
-                if values and self._fire(block, key, values[0], delays):
+                if values and (time := self._due_time(block, key, values[0], delays)) is not None:
                     awaitable: Awaitable[object] = self._method(key.typed, values[0])
                     await awaitable
+                    self._note_fired(block, key, values[0], time)
 
     def run_in_thread(self, encoded: bytes) -> None:
         """Be the handler of a plain alarm."""
         key = self._key_from(encoded)
         with self._counting(key) as delays, (block := Transaction([key], creates=False)) as values:
-            if values and self._fire(block, key, values[0], delays):
+            if values and (time := self._due_time(block, key, values[0], delays)) is not None:
                 self._method(key.typed, values[0])
+                self._note_fired(block, key, values[0], time)
 
-    def _fire(self, block: Transaction, key: StoredKey, value: object, delays: list[float]) -> bool:
-        """Return whether the method is to run. If so, let the block commit the time as fired, and note the delay."""
+    def _due_time(self, block: Transaction, key: StoredKey, value: object, delays: list[float]) -> int | None:
+        """Return the time for which the method is to run now, and note the delay; None if it is not to run."""
         part: Any = block.part_for(key)
         time = self.time_of(value, key)
         if time is None or time == part.alarm_fired:
-            return False
+            return None
         delay = self.wall_clock() - time / 1e6
         if delay < 0:
-            return False
-        part.alarm_fired = time
+            return None
         delays.append(delay)
-        return True
+        return time
+
+    def _note_fired(self, block: Transaction, key: StoredKey, value: object, time: int) -> None:
+        """Let the block commit a time as fired, if the method has left that time in the value."""
+        part: Any = block.part_for(key)
+        if not part.is_deleted and self.time_of(value, key) == time:
+            part.alarm_fired = time
 
     @contextmanager
     def _counting(self, key: StoredKey) -> Generator[list[float]]:
