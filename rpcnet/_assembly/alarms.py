@@ -33,7 +33,7 @@ from rpcnet._handlers.stored.counters import StoreCounters
 from rpcnet._net.environment import current_environment
 from rpcnet._services.keys import NEVER
 from rpcnet._store.connections import Store
-from rpcnet._store.rows import POLL_INTERVAL, AlarmQueue, StoreError
+from rpcnet._store.rows import POLL_INTERVAL, UNEXAMINED, AlarmQueue, StoreError
 from rpcnet.errors import RpcNetError
 
 log = logging.getLogger("rpcnet.rpc")
@@ -41,6 +41,8 @@ _ROOM = {AlarmQueue.DUE: 64, AlarmQueue.RETRIED: 16, AlarmQueue.UNEXAMINED: 16}
 """How many claimed rows of one name a node has under way, for each queue."""
 _LEAST_INTERVAL = 0.005
 """Seconds between two rounds of claims, in which further rows can become due or finish."""
+_LOCKED_INTERVAL = 0.1
+"""Seconds after a claim that has got no row, because another node was quicker or a transaction has locked the rows."""
 _FAILURE_INTERVAL = 1.0
 _LONGEST_SKEW = 5.0
 """Seconds for which an owner waits if its clock is behind the clock of the claiming node."""
@@ -55,8 +57,8 @@ class _Alarm(msgspec.Struct, eq=False):
     handler: Handler
     timeout: float
     n_claimed: dict[AlarmQueue, int] = msgspec.field(default_factory=lambda: dict.fromkeys(AlarmQueue, 0))
-    running: set[bytes] = msgspec.field(default_factory=set)
-    """The keys whose alarm runs on this node."""
+    running: set[tuple[bytes, int]] = msgspec.field(default_factory=set)
+    """The key and the time of each run on this node. The key's next time may be due before that call has ended."""
 
 
 class Alarms:
@@ -135,17 +137,22 @@ class Alarms:
                 seconds = min(seconds, remaining)
             elif alarm.n_claimed[queue] >= _ROOM[queue]:
                 self._lacks_room = True
-            else:
-                await self._claim(nursery, alarm, queue)
+            elif await self._claim(nursery, alarm, queue):
                 seconds = 0.0
+            else:
+                seconds = min(seconds, _LOCKED_INTERVAL)
         return seconds
 
-    async def _claim(self, nursery: trio.Nursery, alarm: _Alarm, queue: AlarmQueue) -> None:
+    async def _claim(self, nursery: trio.Nursery, alarm: _Alarm, queue: AlarmQueue) -> bool:
+        """Start the first due rows of a queue, and return whether there were any."""
         room = _ROOM[queue] - alarm.n_claimed[queue]
         now = math.ceil(self._wall_clock() * 1e6)
-        for key, time in await self._connection.run(lambda database: database.claim(alarm.name, queue, now, room)):
+        rows = await self._connection.run(lambda database: database.claim(alarm.name, queue, now, room))
+        for key, time in rows:
             alarm.n_claimed[queue] += 1
-            nursery.start_soon(self._deliver, alarm, queue, key, time, name="rpcnet alarm")
+            # A claimed row lacks its time if an operator has cleared that column.
+            nursery.start_soon(self._deliver, alarm, queue, key, time or UNEXAMINED, name="rpcnet alarm")
+        return bool(rows)
 
     async def _deliver(self, alarm: _Alarm, queue: AlarmQueue, key: bytes, time: int) -> None:
         """Have a claimed alarm run, and wait for its end."""
@@ -171,16 +178,16 @@ class Alarms:
         alarm = self._alarms.get(name)
         if alarm is None or not self.may_begin.is_set() or self._draining.is_set():
             return False
-        if key in alarm.running:
+        if (key, time) in alarm.running:
             return True  # The run has outlasted its backoff.
         text = key.decode("utf-8", "surrogatepass")
-        alarm.running.add(key)
+        alarm.running.add((key, time))
         try:
             if (early := time / 1e6 - self._wall_clock()) > 0:
                 await trio.sleep(min(early, _LONGEST_SKEW))
             error = await self._calls.call_once(alarm.number, alarm.handler, (key,), (bucket_of(text), NEVER))
         finally:
-            alarm.running.discard(key)
+            alarm.running.discard((key, time))
         if error is not None:
             method = alarm.handler.definition.full_name
             log.warning("the alarm %s(%.200r) has failed, and will be tried again: %r", method, text, error)
