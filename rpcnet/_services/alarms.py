@@ -13,6 +13,7 @@ from datetime import datetime
 from typing import Any
 
 from rpcnet._util.checks import check_number
+from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ConfigError
 
 from .definitions import Schedule
@@ -33,14 +34,15 @@ def alarm[K, T, F: Callable[..., object]](
     owner, and changes the value in place. It passes through middleware like a periodic run, and needs no quorum.
 
     An alarm runs at or after its time, whichever nodes have crashed or restarted meanwhile. Its changes are committed
-    once for each time that ``at`` gives. Its other effects, such as calls, may be repeated. If the method raises, the
-    failure is logged, and the alarm is tried again after 1, 2, 4 and so on seconds, up to 256.
+    once for each time that ``at`` gives. So if a value has several deadlines, handle all that are due in one run. The
+    method's other effects, such as calls, may be repeated. If the method raises, the failure is logged, and the alarm
+    is tried again after 1, 2, 4 and so on seconds, up to 256.
 
     Args:
         values: a method with :func:`stored`. It can have one alarm.
         at: takes a value, and returns an aware ``datetime``, or None for no alarm. It is called at the end of each
             block, and must only depend on the value.
-        timeout: seconds after which a run is cancelled, and counts as failed.
+        timeout: seconds after which a run is cancelled, and counts as failed. A plain method is not interrupted.
 
     Raises:
         ConfigError: a setting is invalid, or the method cannot be called in this way; the message names it.
@@ -53,8 +55,8 @@ def alarm[K, T, F: Callable[..., object]](
         check_number(f"{where}: timeout", timeout, SHORTEST, LONGEST)
         schedule = Schedule(0.0, on_each=True, timeout=float(timeout), processes="one", alarm=values.name)
         check_own_method(method, schedule, where)
-        if not _is_plain_function(at):
-            raise ConfigError(f"{where}: at must be a plain function, as in at=lambda room: room.ends_at")
+        if not _is_plain_function_of_one(at):
+            raise ConfigError(f"{where}: at must be a plain function of the value, as in at=lambda room: room.ends_at")
         if hasattr(method, SCHEDULE):
             raise ConfigError(f"{where}: @alarm must be its only decorator of rpcnet")
         setattr(method, SCHEDULE, schedule)
@@ -64,8 +66,17 @@ def alarm[K, T, F: Callable[..., object]](
     return decorate
 
 
-def _is_plain_function(candidate: object) -> bool:
-    return callable(candidate) and not inspect.iscoroutinefunction(candidate)
+def _is_plain_function_of_one(candidate: object) -> bool:
+    """Return whether something can be called with one argument, and returns its result directly."""
+    if not callable(candidate) or inspect.iscoroutinefunction(candidate):
+        return False
+    try:
+        signature_of(candidate).bind(None)
+    except TypeError:
+        return False
+    except ValueError:
+        pass  # Some built-in functions, such as `min`, have no signature.
+    return True
 
 
 def time_function_of(cls: type, name: str) -> AlarmTime:
