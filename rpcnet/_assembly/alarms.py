@@ -11,6 +11,7 @@ The rules of this file:
   quorum, and it is harmless if two nodes claim the same row.
 * A node only claims as many rows as it has room for. So a backlog stays in the store, and takes no memory.
 * Repeated attempts and unexamined rows have room of their own, so that they delay no alarm's first attempt.
+* Plain alarms share half of ``max_threads``, so that a backlog of slow alarms leaves threads for calls.
 * If the owner does not take an alarm, the claiming node runs it, and the key is handed over.
 """
 
@@ -31,6 +32,7 @@ from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.periodic_calls import PeriodicCalls
 from rpcnet._handlers.stored.counters import StoreCounters
 from rpcnet._net.environment import current_environment
+from rpcnet._services.definitions import Kind
 from rpcnet._services.keys import NEVER
 from rpcnet._store.connections import Store
 from rpcnet._store.rows import POLL_INTERVAL, UNEXAMINED, AlarmQueue, StoreError
@@ -56,6 +58,8 @@ class _Alarm(msgspec.Struct, eq=False):
     number: int
     handler: Handler
     timeout: float
+    limiter: trio.CapacityLimiter
+    """Limits the runs on this node if they take threads."""
     n_claimed: dict[AlarmQueue, int] = msgspec.field(default_factory=lambda: dict.fromkeys(AlarmQueue, 0))
     running: set[tuple[bytes, int]] = msgspec.field(default_factory=set)
     """The key and the time of each run on this node. The key's next time may be due before that call has ended."""
@@ -67,6 +71,7 @@ class Alarms:
     Args:
         handlers: the handlers of the methods with ``@alarm``, by number.
         store: the node's store.
+        max_threads: how many plain handlers each process runs concurrently.
         calls: makes the node's calls to itself.
         draining: is set when the node is about to stop.
         owner_of: takes the name of a service and a key, and returns the id of the key's owner; None for this node.
@@ -78,15 +83,20 @@ class Alarms:
         handlers: Mapping[int, Handler],
         store: Store,
         *,
+        max_threads: int,
         calls: PeriodicCalls,
         draining: trio.Event,
         owner_of: Callable[[str, str], str | None],
         stub: Callable[[str, float], Handover],
     ) -> None:
         self._alarms: dict[str, _Alarm] = {}
+        n_plain = sum(handler.definition.kind is Kind.THREAD for handler in handlers.values())
         for number, handler in handlers.items():
             schedule: Any = handler.definition.schedule
-            self._alarms[schedule.alarm] = _Alarm(schedule.alarm, number, handler, schedule.timeout)
+            limiter = trio.CapacityLimiter(math.inf)
+            if handler.definition.kind is Kind.THREAD:
+                limiter.total_tokens = max(1, max_threads // (2 * n_plain)) * max(1, handler.pool_size)
+            self._alarms[schedule.alarm] = _Alarm(schedule.alarm, number, handler, schedule.timeout, limiter)
         self._connection = store.connect()
         self._calls = calls
         self._draining = draining
@@ -185,7 +195,10 @@ class Alarms:
         try:
             if (early := time / 1e6 - self._wall_clock()) > 0:
                 await trio.sleep(min(early, _LONGEST_SKEW))
-            error = await self._calls.call_once(alarm.number, alarm.handler, (key,), (bucket_of(text), NEVER))
+            async with alarm.limiter:
+                if self._draining.is_set():
+                    return False
+                error = await self._calls.call_once(alarm.number, alarm.handler, (key,), (bucket_of(text), NEVER))
         finally:
             alarm.running.discard((key, time))
         if error is not None:

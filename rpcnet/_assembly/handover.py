@@ -40,7 +40,6 @@ from rpcnet._handlers.abandoning import CLEANUP_TIMEOUT
 from rpcnet._net.environment import is_simulated
 from rpcnet._processes import process_socket
 from rpcnet._processes.keys.handover_link import lease_clock, write_order
-from rpcnet._store.statistics import StoreStatistics
 from rpcnet.client import ClientOwner, ClusterClient
 from rpcnet.config import NodeConfig
 from rpcnet.errors import FailedPrecondition
@@ -51,6 +50,7 @@ if TYPE_CHECKING:
     from rpcnet._handlers.loaded.lines import KeyLines
     from rpcnet._handlers.stored.tables import StoredValues
     from rpcnet._processes.process import WorkerProcess
+    from rpcnet._store.statistics import StoreStatistics
     from rpcnet._tasks.channels.subscriptions import SubscriptionHub
 
     from .alarms import Alarms
@@ -191,6 +191,10 @@ class Handovers:
         names = sorted(names)
         self.tags = {EXCLUSIVE_TAG: ",".join(names)}
         self.stored_names = [name for name in names if name.startswith(STORED_PREFIX)]
+        if self.stored_names:
+            from rpcnet._store.statistics import StoreStatistics  # noqa: PLC0415 - exclusive values need no store
+
+            self._store_statistics = StoreStatistics
         self._config = config
         self._cluster = cluster
         self._now = read_clock if is_simulated() else lease_clock
@@ -360,7 +364,7 @@ class Handovers:
             parts.append(attrs.astuple(own.statistics()))
         if self.alarms is not None:
             parts.append(attrs.astuple(self.alarms.counters.statistics()))
-        return StoreStatistics(*_sum_of(parts))
+        return self._store_statistics(*_sum_of(parts))
 
     # --- leaving
 

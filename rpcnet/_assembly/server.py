@@ -569,6 +569,7 @@ class ServerAssembly:
         return Alarms(
             self.table.alarms,
             self._store(),
+            max_threads=self.config.rpc.max_threads,
             calls=calls,
             draining=self.endpoint.draining,
             owner_of=self._other_owner,

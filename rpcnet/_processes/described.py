@@ -20,7 +20,7 @@ from rpcnet._core.schemas.contracts import contract_of, described_service, use_d
 from rpcnet._core.schemas.schema import describe_service
 from rpcnet._json.describing import describe_json
 from rpcnet._json.styles import Style
-from rpcnet._services.definitions import Schedule
+from rpcnet._services.definitions import Kind, Schedule
 from rpcnet._services.periodic import periodic_definition
 from rpcnet._services.sizes import is_small
 from rpcnet._types.annotations import Forwarded
@@ -48,6 +48,7 @@ def describe(definition: ServiceDefinition) -> Described:
         "end_if_moved": [name for name, method in definition.methods.items() if method.end_if_moved],
         "json": json,
         "periodic": {name: _fields(method.schedule) for name, method in definition.periodic.items() if method.schedule},
+        "plain": [name for name, method in definition.periodic.items() if method.kind is Kind.THREAD],
     }
 
 
@@ -81,8 +82,10 @@ def definition_from(described: Described) -> ServiceDefinition:
             service_concurrency=described["service_concurrency"],
             end_if_moved=name in described["end_if_moved"],
         )
-    schedules = described["periodic"].items()
-    periodic = {name: periodic_definition(described["name"], name, Schedule(*fields)) for name, fields in schedules}
+    periodic = {}
+    for name, fields in described["periodic"].items():
+        kind = Kind.THREAD if name in described.get("plain", ()) else Kind.ASYNC
+        periodic[name] = periodic_definition(described["name"], name, Schedule(*fields), kind)
     contract = type(described["name"], (), {})  # an empty stand-in for the class of the service
     definition = ServiceDefinition(
         described["name"], described["version"], MappingProxyType(methods), contract, periodic=periodic

@@ -1,7 +1,7 @@
 """Records that this process has lost work of the application, so that it does not report success when it exits.
 
-A failed save, for example, is logged where it happens, and the node goes on serving or stopping. But a process manager
-only sees the exit code. So ``rpcnet run`` and worker processes ask here before they exit, and then exit with 1.
+A loaded value that was not closed, for example, is logged, and the node goes on stopping. But a process manager only
+sees the exit code. So ``rpcnet run`` and worker processes ask here before they exit, and then exit with 1.
 """
 
 from __future__ import annotations

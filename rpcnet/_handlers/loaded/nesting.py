@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
+from rpcnet._services.loaded import error_of_nesting
 from rpcnet._util.context import served_call
 
 from .lines import Owner
@@ -40,9 +41,5 @@ def note_entered(owner: Owner, runner: object, block: WritingBlock) -> Position:
     position = (runner, served_call.get())
     outer = owner.writing_blocks.setdefault(position, block)
     if outer is not block:
-        raise RuntimeError(
-            f"the block of {block.label()} is inside the block of {outer.label()}, so one change could be kept without "
-            "the other. End the first block before the second begins, or change values of @rpcnet.stored in one block "
-            "with rpcnet.together(first, second)"
-        )
+        raise error_of_nesting(block.label(), outer.label())
     return position
