@@ -139,6 +139,9 @@ class _RemoteDatabase(Database):
     async def read(self, keys: Sequence[tuple[str, bytes]]) -> list[Row]:
         return await self._access.send(partial(self._database.read, keys))
 
+    async def versions(self, keys: Sequence[tuple[str, bytes]]) -> list[int]:
+        return await self._access.send(partial(self._database.versions, keys))
+
     async def commit(self, units: Sequence[Sequence[Write]]) -> set[int]:
         return await self._access.send(partial(self._database.commit, units), is_commit=True)
 
