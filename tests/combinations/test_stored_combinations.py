@@ -15,8 +15,8 @@ import rpcnet
 
 from . import endings
 from .choosing import covering_all_values
-from .handlers import service_name
 from .counters import InAsyncio, InThreads, InTrio, application
+from .handlers import service_name
 from .node_process import PATIENT
 from .scene import Scene
 from .stage import NodeStage

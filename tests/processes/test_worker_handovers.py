@@ -128,7 +128,7 @@ async def test_a_reload_and_a_stop_during_an_outage_of_the_database_lose_nothing
             carts = connection.stub(Carts)
             await carts.add("ann", "tea")
             old, _ = await carts.process()
-            Path(f"{path}.outage").touch()
+            await trio.Path(f"{path}.outage").touch()
             process.send_signal(signal.SIGHUP)
             await until(lambda: not is_running(old))
             with pytest.raises(rpcnet.DataLoss, match="takes no writes"):

@@ -41,7 +41,7 @@ class Shop:
             assert_type(triple, tuple[Cart, Account, Cart])
         async with rpcnet.together(*[self.account(number) for number in numbers]) as accounts:
             assert_type(accounts, tuple[Account, ...])
-        async for number in self.account.keys():  # noqa: SIM118 - it is no dict
+        async for number in self.account.keys():
             assert_type(number, UUID)
 
     @rpcnet.rpc

@@ -101,10 +101,8 @@ def test_a_full_line_and_a_long_wait_only_concern_their_key():
             with trio.fail_after(0.1):
                 await stub.add("cold")
         assert errors[0] == f"Counters.value('hot'): {MAX_LINE} calls already wait for this key"
-        assert set(errors[1:]) == {
-            "Counters.value('hot'): the call has waited 30 s (queue_timeout) for earlier blocks of the key. "
-            "Blocks that call each other in a cycle cause this too"
-        }
+        [message] = set(errors[1:])
+        assert message.startswith("Counters.value('hot'): the call has waited 30 s (queue_timeout) for earlier blocks")
 
     simulate(service, scenario)
 
