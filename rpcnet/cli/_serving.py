@@ -117,11 +117,10 @@ async def serve(
     # Bind the address for metrics before the server is entered, so that a mistake in it does not make a node join and
     # leave again. That endpoint also answers health probes, from then on until the server has stopped.
     endpoint = nullcontext() if metrics is None else metrics_endpoint("--metrics", metrics)
-    async with endpoint as serve_metrics:
+    async with endpoint as scrapes:
         # The first signal arrives in `signals`. It also starts the exit limit, which is extended by this argument.
         with ending_signals(drain_timeout + _extra_leave_seconds(server)) as signals:
-            serving = _Serving(server, drain_timeout, output, shows_events, serve_metrics, exits_on_new_address)
-            serving.on_entered = on_entered
+            serving = _Serving(server, drain_timeout, output, shows_events, scrapes, exits_on_new_address, on_entered)
             async with (
                 in_background(output.run),
                 in_background(partial(serving.listen, signals)),

@@ -136,10 +136,12 @@ def describe(value):
     match value:
         case rpcnet.Node() | rpcnet.Server():
             names = ("_given_name", "_bind", "_advertise", "_seeds", "tags", "config", "_security", "pools")
-            names += ("_store_setting",)
+            store = value._assembly._store_setting or os.environ.get("RPCNET_STORE")  # It is read at the start.
             layers = [value._assembly.table._middleware, getattr(value._assembly, "client_middleware", ())]
             cluster = (value._assembly._security or rpcnet.Security.default()).cluster
-            value = [logging.root.level, layers, cluster, *(getattr(value._assembly, name, None) for name in names)]
+            has_services = bool(value._assembly._services or value._assembly.pools)  # An agent opens no store.
+            settings = [getattr(value._assembly, name, None) for name in names]
+            value = [logging.root.level, layers, cluster, has_services and store, *settings]
         case rpcnet.ProcessPool():
             value = vars(value)
         case rpcnet.Security():

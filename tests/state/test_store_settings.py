@@ -201,9 +201,11 @@ async def test_a_start_without_psycopg_leaves_no_port_open(monkeypatch):
 async def check_refusal(command, pattern):
     """Check that a command ends with one line, which matches the pattern."""
     assert await command.exit_code() == 2
-    [line] = [line for line in command.output.splitlines() if not line.startswith("starting: ")]
+    *logged, line = [line for line in command.output.splitlines() if not line.startswith("starting: ")]
+    # The node logs the same error for a further worker process.
+    assert all(re.search(f"ERROR rpcnet.node: worker process .*{pattern}", record) for record in logged)
     assert re.match(f"rpcnet: .*{pattern}", line)
-    assert PASSWORD not in line
+    assert PASSWORD not in command.output
 
 
 WITH_AND_WITHOUT_WORKERS = pytest.mark.parametrize(
