@@ -28,7 +28,7 @@ import outcome
 import trio
 
 from rpcnet._store.database import Database
-from rpcnet._store.rows import Row, StoreError, Write
+from rpcnet._store.rows import AlarmQueue, Row, StoreError, Write
 from rpcnet._util.hidden import Hidden
 from rpcnet.errors import ConfigError
 
@@ -141,6 +141,9 @@ class _RemoteDatabase(Database):
 
     async def versions(self, keys: Sequence[tuple[str, bytes]]) -> list[int]:
         return await self._access.send(partial(self._database.versions, keys))
+
+    async def claim(self, name: str, queue: AlarmQueue, now: int, limit: int) -> list[tuple[bytes, int]]:
+        return await self._access.send(partial(self._database.claim, name, queue, now, limit))
 
     async def commit(self, units: Sequence[Sequence[Write]]) -> set[int]:
         return await self._access.send(partial(self._database.commit, units), is_commit=True)
