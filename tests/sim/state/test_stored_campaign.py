@@ -50,12 +50,17 @@ class Load:
     totals: list[int] = attrs.field(factory=list)
     """The sums of all balances that blocks have seen."""
     items: itertools.count = attrs.field(factory=itertools.count)
+    unanswered_appends: dict[int, object] = attrs.field(factory=dict)
+    """The recording of each such operation, by its item."""
+    seen_items: set[int] = attrs.field(factory=set)
     is_over: bool = False
 
     async def operate(self, logs: Logs, key: str, operation: str) -> None:
         method = getattr(logs, f"in_{self.rng.choice(KINDS)}{self.rng.choice(['', '_anywhere'])}")
         item = next(self.items)
         with self.history.record(operation, item, key=key) as recording:
+            if operation == "append":
+                self.unanswered_appends[item] = recording
             try:
                 found = await method(key, operation, item, self._seconds_in_block())
             except Refused as refusal:
@@ -65,6 +70,8 @@ class Load:
                     recording.discard()  # It has no effect, and would only slow the check down.
                 raise
             recording.result = None if found is None else tuple(found)
+            self.unanswered_appends.pop(item, None)
+            self.seen_items.update(found or ())
 
     async def transfer(self, logs: Logs, n_accounts: int) -> None:
         method = getattr(logs, f"transfer_in_{self.rng.choice(KINDS)}")
@@ -103,6 +110,10 @@ class Load:
         await self.transfer(logs, len(ACCOUNTS))
 
     def check(self) -> None:
+        # An append that no result shows cannot explain a result, but the check would try it in every order.
+        for item, recording in self.unanswered_appends.items():
+            if item not in self.seen_items:
+                recording.discard()
         self.history.check(model, initial=None)
         assert set(self.totals) == {BALANCE * len(ACCOUNTS)}
 
