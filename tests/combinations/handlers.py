@@ -14,6 +14,7 @@ import trio
 
 import rpcnet
 
+from .bells import bell_members
 from .ledger import shared
 from .plans import ITEMS
 from .runtimes import RUNTIMES, Thread, Trio
@@ -310,7 +311,7 @@ def service_class(
     if holds_values:
         members["held"] = exclusive_loader(runtime) if is_exclusive else loader(runtime)
     if stores_values:
-        members["kept"] = stored_method(name)
+        members |= {"kept": stored_method(name), **bell_members(name, runtime)}
     if handler.has_around:
         members["around"] = rpcnet.around_calls(_AROUND[handler.runtime])
     return rpcnet.service(name=name, asyncio=handler.runtime == "asyncio", concurrency=service_concurrency)(

@@ -7,6 +7,9 @@ from collections import Counter
 from contextlib import closing
 from itertools import pairwise
 
+import cbor2
+
+from .bells import PREFIX
 from .caller_process import CALLERS
 from .plans import TOKEN
 from .state import store_of
@@ -185,6 +188,20 @@ def the_store_has_exactly_the_blocks_that_have_ended_normally(scene, calls):
             assert any(began_at < each.at < call.answer.at for each in find("committed")), "an answer before its commit"
 
 
+def each_alarm_commits_once_and_watchers_only_see_commits(scene):
+    def rings():
+        """Return the number of committed runs and the next time, by key."""
+        with closing(sqlite3.connect(store_of(scene.ledger), timeout=LONGEST_WAIT)) as database:
+            rows = database.execute("SELECT key, value, alarm_at FROM rpcnet_values WHERE name LIKE ?", [f"{PREFIX}%"])
+            return {key.decode(): (cbor2.loads(value)["rings"], alarm_at) for key, value, alarm_at in rows}
+
+    heard = [entry.key for entry in scene.ledger.find("heard")]  # The rows are read later, so they include these.
+    found = rings()
+    assert {found.get(key) for key in heard} == {(1, None)}, "a watcher has seen a run that is not the only commit"
+    if scene.stage.state == "serving":  # This includes the alarms of handlers that were cancelled.
+        scene.wait_for("each alarm has committed once", lambda: set(rings().values()) == {(1, None)}, 0.02)
+
+
 def metrics_count_each_call(scene, report, calls):
     """Compare the counters with the answers."""
     for method in {plan.full_name for plan in scene.plans}:
@@ -208,6 +225,7 @@ def check(scene):
     nothing_else_is_logged(scene)
     if scene.stage.setup.stores_values:
         the_store_has_exactly_the_blocks_that_have_ended_normally(scene, calls)
+        each_alarm_commits_once_and_watchers_only_see_commits(scene)
     if scene.stage.state != "ended":
         report = scene.stage.report()
         nothing_else_has_restarted(scene, report)

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import rpcnet
 
+from .bells import bell_members, heard_in_task, heard_in_thread
 from .ledger import shared
 from .runtimes import RUNTIMES, Thread
 from .work import SECRET
@@ -133,7 +134,7 @@ class _NotedBlock:
         with self._service.kept("shared") as value:
             value["count"] += 1
         self.note_counted(value)
-        with self._service.kept(self.key) as value, self.body(value):
+        with heard_in_thread(self._service), self._service.kept(self.key) as value, self.body(value):
             yield
         self.note_committed()
 
@@ -142,14 +143,14 @@ class _NotedBlock:
         async with self._service.kept("shared") as value:
             value["count"] += 1
         self.note_counted(value)
-        async with self._service.kept(self.key) as value:
+        async with heard_in_task(self._service), self._service.kept(self.key) as value:
             with self.body(value):
                 yield
         self.note_committed()
 
 
 def storing(method):
-    """Return a handler of any kind and shape that counts itself in a shared key, and then runs inside a block."""
+    """Return a handler of any kind and shape that counts itself in a shared key, hears a bell, and runs in a block."""
 
     def plain(self, *args):
         with _NotedBlock(self).in_thread():
@@ -197,5 +198,5 @@ def ticker(runtime_name, *, stores_values=False):
     tick = in_thread if runtime is Thread else in_task
     members = {"tick": rpcnet.periodic(every=0.05)(storing(tick) if stores_values else tick)}
     if stores_values:
-        members["kept"] = stored_method("ticks")
+        members |= {"kept": stored_method("ticks"), **bell_members("ticks", runtime)}
     return rpcnet.service(asyncio=runtime_name == "asyncio")(type("Ticker", (), members))()

@@ -1,5 +1,7 @@
 """The rules of calls hold for handlers that run inside the block of a stored value, and each block is a transaction.
 
+Each handler first sets an alarm of its own kind, and watches for the commit of that alarm; see ``bells.py``.
+
 These cases have every caller, handler and shape, middleware, and every ordinary ending, but not every pair. Each row
 shares one node.
 """
