@@ -42,8 +42,8 @@ def require_chromium() -> str:
 
 
 @contextmanager
-def opened(chromium: str, url: str, size: ViewportSize = DESK) -> Iterator[Page]:
-    """Open a page; errors on the page and requests to other hosts fail the test."""
+def opened(chromium: str, url: str, size: ViewportSize = DESK, statuses: str = "40[01]") -> Iterator[Page]:
+    """Open a page; errors on the page, requests to other hosts and errors with other ``statuses`` fail the test."""
     expect.set_options(timeout=PATIENCE)
     with sync_playwright() as driver:
         browser = driver.chromium.launch(
@@ -59,5 +59,7 @@ def opened(chromium: str, url: str, size: ViewportSize = DESK) -> Iterator[Page]
         yield page
         browser.close()
     # Refusals are as they should be. Chromium's advice about reading pixels concerns a test, and not the page.
-    expected = re.compile("Failed to load resource: the server responded with a status of 40[01]|Canvas2D: Multiple")
+    expected = re.compile(
+        f"Failed to load resource: the server responded with a status of ({statuses})|Canvas2D: Multiple"
+    )
     assert [complaint for complaint in complaints if not expected.match(complaint)] == []
