@@ -9,6 +9,7 @@ The rules of this file:
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Protocol
@@ -98,6 +99,7 @@ class Store:
 
     def __init__(self, setting: Hidden[str] | None, directory: str, user: str) -> None:
         self._connect: Callable[..., Connection]
+        self._path: str | None = None
         # A simulation has stores of its own, one for each setting.
         simulated = getattr(current_environment(), "stores", None)
         if simulated is None:  # The application may have installed an environment of its own in a simulation.
@@ -112,6 +114,7 @@ class Store:
             )
         location = location_of(setting.reveal(), directory)
         if location.url is None:
+            self._path = location.path
             self._connect = partial(_connect_to_file, location.path)
         else:
             self._connect = partial(_connect_to_server, location.url)
@@ -126,10 +129,14 @@ class Store:
         Raises:
             ConfigError: the store cannot be used.
         """
+        # A mistyped path must not go unnoticed. With a mistyped URL, the start fails.
+        is_missing = self._path is not None and not os.path.exists(self._path)  # noqa: ASYNC240, PTH110 - never raises
         connection = self._connect(may_create=True)
         try:
             if await connection.run(lambda database: database.prepare()):
-                log.info("created a new, empty store: %s", connection.shown)
+                log.log(
+                    logging.WARNING if is_missing else logging.INFO, "created a new, empty store: %s", connection.shown
+                )
         except StoreError as error:
             raise unusable(connection, error) from None
         finally:

@@ -87,13 +87,15 @@ class _Nodes:
 
     @asynccontextmanager
     async def _options_with_store(self) -> AsyncGenerator[dict[str, Any]]:
-        """Yield the arguments of the nodes. Only a node with stored values creates the file of its store."""
+        """Yield the arguments of the nodes."""
         if self.options.get("store") is not None:
             yield self.options
             return
         # Windows cannot remove a file that the thread of a cancelled request still has open.
         with TemporaryDirectory(prefix="rpcnet-store-", ignore_cleanup_errors=True) as directory:
-            yield self.options | {"store": Path(directory, "store.db")}
+            path = Path(directory, "store.db")
+            path.touch()  # noqa: ASYNC240 - A node warns if it creates the file.
+            yield self.options | {"store": path}
 
     async def stop(self, index: int) -> None:
         self._stopping[index].set()

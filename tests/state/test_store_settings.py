@@ -1,7 +1,6 @@
 """How a node gets its store, and how its start fails if that store cannot be used."""
 
 import asyncio
-import logging
 import os
 import re
 import shutil
@@ -64,9 +63,8 @@ def test_an_asyncio_program_passes_a_store(kind, tmp_path):
     assert [asyncio.run(deposit()) for _ in range(2)] == [5, 10]
 
 
-async def test_only_a_new_store_is_logged_and_with_its_absolute_path(tmp_path, monkeypatch, caplog):
+async def test_only_a_new_store_gets_a_warning_and_with_its_absolute_path(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
-    caplog.set_level(logging.INFO, "rpcnet.node")
     for _ in range(2):
         async with rpcnet.Node(services=[Bank()], store="bank.db"):
             pass
@@ -78,7 +76,7 @@ async def test_only_a_new_store_is_logged_and_with_its_absolute_path(tmp_path, m
 @needs_workers
 async def test_worker_processes_use_the_store_of_the_option_and_info_shows_its_counters(commands, tmp_path):
     (tmp_path / "node.toml").write_text('store = "file.db"')
-    words = ["--workers=1", "--store=option.db", "--config=node.toml", "--log-level=info"]
+    words = ["--workers=1", "--store=option.db", "--config=node.toml"]
     node = commands.run(*words, RPCNET_STORE="variable.db")
     address = await node.address()
     assert await deposit_at(address) == 5
