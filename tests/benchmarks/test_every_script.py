@@ -264,6 +264,18 @@ RUNS = {
         "| a simulated test |" + " <+> ms (<+>) | <+> MiB (<+>) |" * 2,
         modules=["pydantic", "starlette", "httptools"],
     ),
+    "writes": Run(
+        "state/writes.py --only keys sizes forms --databases=SQLite --rounds=1 --seconds=0.02 --keys=2000",
+        "| 2,000 | 2,000 | <+> | <+> | <+> |",
+        "| 1,000 | <+> | <+> |",
+        "| `together` | <+> | <+> | <+> | <+> |",
+    ),
+    "writes-casty": Run(
+        "state/writes.py --only casty kill --databases=SQLite --rounds=1 --seconds=0.1 --kill-seconds=0.1",
+        "| 32 on 300 keys | <+> | <+> | <+> | <+> | <+> |",
+        "casty: longest wait <n> s",
+        modules=["casty"],
+    ),
 }
 
 RUN_ELSEWHERE = {
