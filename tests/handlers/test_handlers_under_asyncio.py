@@ -12,6 +12,7 @@ import aiosqlite
 import pytest
 import trio
 import trio.lowlevel
+import trio.testing
 
 import rpcnet
 from _trio_asyncio import trio_asyncio
@@ -60,6 +61,29 @@ async def test_a_handler_can_use_a_library_that_needs_asyncio(tmp_path: Path) ->
                     nursery.start_soon(stub.remember, name, "short")
             assert [await stub.recall(name) for name in ("ann", "bob", "dan")] == ["tall", "short", None]
             assert await stub.path_name() == "facts"
+
+
+async def test_a_handler_whose_first_step_passes_its_deadline_is_cancelled(mock_clock: trio.testing.MockClock) -> None:
+    # The asyncio loop of a simulation accepts a timer in the past, and the loop of trio-asyncio does not.
+    mock_clock.rate = 1
+    was_cancelled = trio.Event()
+
+    @rpcnet.service
+    class Late:
+        @rpcnet.rpc(asyncio=True)
+        async def compute_then_wait(self) -> None:
+            mock_clock.jump(101)
+            try:
+                await asyncio.Event().wait()
+            except asyncio.CancelledError:
+                was_cancelled.set()
+                raise
+
+    async with rpcnet.Node(services=[Late()], security=SECURITY) as node:
+        with pytest.raises(rpcnet.DeadlineExceeded):
+            await node.stub(Late, timeout=100).compute_then_wait()
+        with trio.fail_after(30):
+            await was_cancelled.wait()
 
 
 class Tangled(rpcnet.ApplicationError):
