@@ -2,9 +2,10 @@
 
 import itertools
 import random
+import shutil
 import sqlite3
 import stat
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 
 import psycopg
 import pytest
@@ -101,6 +102,50 @@ async def test_a_confirmation_compares_the_version_and_writes_nothing(store, con
     assert await database.versions(b"a", b"b", b"c", b"d", b"e") == [5, 5, 5, NO_VERSION, NO_VERSION]
 
 
+async def test_sqlite_confirms_the_rows_of_a_unit_in_one_state(tmp_path, connect, monkeypatch):
+    path = tmp_path / "state.db"
+    database = await connect(str(path))
+    await database.commit([[put(b"a", NO_VERSION, 1)]])
+    read_version = sqlite_module._File.version
+
+    def move_the_row_away_and_read(file, name, key):
+        with closing(sqlite3.connect(path, timeout=0, autocommit=True)) as mover, suppress(sqlite3.OperationalError):
+            mover.execute("UPDATE rpcnet_values SET key = ?", (b"z" if key == b"a" else b"a",))
+        return read_version(file, name, key)
+
+    monkeypatch.setattr(sqlite_module._File, "version", move_the_row_away_and_read)
+    # One of the two keys always has the row.
+    assert await database.commit([[confirm(b"a", NO_VERSION), confirm(b"z", NO_VERSION)]]) == {0}
+
+
+@pytest.mark.medium
+async def test_postgresql_confirms_the_rows_of_a_unit_in_one_state(postgresql, connect):
+    url = postgresql.new_database()
+    database = await connect(url)
+    mover = await connect(url)
+    await database.commit([[put(b"m", NO_VERSION, 1)], [put(b"z", NO_VERSION, 1)]])
+    await database.execute("SET lock_timeout = 0")
+    await mover.execute("SET lock_timeout = '10ms'")
+    [(backend,)] = await database.execute("SELECT pg_backend_pid()")
+
+    async def move_the_row_while_the_commit_waits():
+        while not await mover.execute("SELECT 1 FROM pg_locks WHERE pid = ? AND NOT granted", backend):
+            pass
+        with suppress(StoreError):
+            await mover.execute("UPDATE rpcnet_values SET key = 'a' WHERE key = 'z'")
+        holder.execute("COMMIT")
+
+    with operator(url) as holder:
+        # The lock of another unit's row stops the commit between the two keys, one of which always has a row.
+        holder.execute("BEGIN")
+        holder.execute("SELECT FROM rpcnet_values WHERE key = 'm' FOR UPDATE")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(move_the_row_while_the_commit_waits)
+            units = [[confirm(b"a", NO_VERSION), confirm(b"z", NO_VERSION)], [put(b"m", 1, 2)]]
+            refused = await database.commit(units)
+    assert refused == {0}
+
+
 async def test_deleting_an_absent_row_leaves_no_row(store, connect):
     database = await connect(store)
     units = [[delete(b"a", NO_VERSION)], [delete(b"b", NO_VERSION), put(b"c", NO_VERSION, 1)]]
@@ -130,7 +175,7 @@ def random_batch(rng, rows, versions):
         for name, key in (keys.pop() for _ in range(size)):
             expected = rng.choice([*[rows[name, key].version] * 6, NO_VERSION, -1])
             row = Row(next(versions), rng.randrange(1, 4), rng.randbytes(rng.randrange(1, 9)))
-            unit.append(Write(name, key, expected, rng.choice([row, row, ABSENT, *[None] * (size == 1)])))
+            unit.append(Write(name, key, expected, rng.choice([row, row, ABSENT, None])))
         if all(write.expected == rows[write.name, write.key].version for write in unit):
             rows.update({(write.name, write.key): write.row for write in unit if write.row is not None})
         else:
@@ -249,6 +294,20 @@ async def test_a_file_that_has_vanished_is_not_replaced_by_an_empty_one(tmp_path
     with pytest.raises(StoreError, match="unable to open"):
         await database.versions(b"a")
     assert not path.exists()
+
+
+@pytest.mark.parametrize("is_replaced", [False, True], ids=["removed", "replaced"])
+async def test_a_commit_to_an_open_file_that_has_lost_its_path_is_not_acknowledged(tmp_path, connect, is_replaced):
+    path = tmp_path / "state.db"
+    database = await connect(str(path))
+    backup = shutil.copy(path, tmp_path / "backup.db")
+    await database.commit([[put(b"a", NO_VERSION, 1)]])
+    for file in tmp_path.glob("state.db*"):
+        file.unlink()
+    if is_replaced:
+        backup.rename(path)
+    with pytest.raises(StoreError, match="the file was replaced" if is_replaced else "No such file"):
+        await database.commit([[put(b"a", 1, 2)]])
 
 
 # --- failures

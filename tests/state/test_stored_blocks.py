@@ -440,6 +440,33 @@ async def test_together_frees_its_first_keys_when_it_is_cancelled_in_a_line(path
         assert await all_in_trio([(bank.add, "ann", 1)]) == [Account(1)]
 
 
+async def test_blocks_of_together_that_need_more_keys_than_a_node_has_room_for_do_not_deadlock(path, monkeypatch):
+    monkeypatch.setattr(tables, "_MAX_OPEN_KEYS", 4)
+
+    async def open_accounts(owner):
+        async with rpcnet.together(*(bank.account(f"{owner}/{number}") for number in range(3))):
+            pass
+
+    async with on_node(path) as (bank, _):
+        assert await all_in_trio([(open_accounts, owner) for owner in range(10)]) == [None] * 10
+        assert len(await bank.balances()) == 30
+
+
+@pytest.mark.medium
+async def test_together_with_more_than_16_mib_changes_nothing(path):
+    async def fill(n_keys):
+        async with rpcnet.together(*map(value, "abcde"[:n_keys])) as values:
+            for data in values:
+                data[:] = bytes([n_keys]) * ((4 << 20) - 8)
+
+    async with served(path, bytearray) as value:
+        await fill(4)
+        with pytest.raises(rpcnet.ResourceExhausted, match=r"and others cannot be stored: .* more than 16777216 bytes"):
+            await fill(5)
+        assert [(await value(key).get())[0] for key in "abcd"] == [4] * 4
+        assert await value("e").get() is None
+
+
 async def test_together_takes_from_1_to_100_stored_values(path):
     async with on_node(path) as (bank, _):
         blocks = [bank.account(str(number)) for number in range(101)]
@@ -535,6 +562,45 @@ async def test_deleting_a_key_that_was_remembered_as_absent_notices_its_new_row(
         await stranger.add("ann", 50)
         with pytest.raises(rpcnet.Unavailable, match="changed by another process"):
             await bank.account("ann").delete()
+
+
+@pytest.mark.parametrize("in_thread", [False, True], ids=["in a task", "in a thread"])
+async def test_an_error_of_the_first_value_is_only_raised_if_the_key_still_has_no_row(path, in_thread):
+    def refuse():
+        raise rpcnet.NotFound("no such account")
+
+    def read_in_thread():
+        with service.value("ann") as account:
+            return account
+
+    async def read():
+        if in_thread:
+            return await trio.to_thread.run_sync(read_in_thread)
+        async with service.value("ann") as account:
+            return account
+
+    async with on_node(path, service_with(Account, refuse)) as (service, _), served(path, Account) as stranger:
+        for _ in range(2):  # The second block begins on what the node remembers.
+            with pytest.raises(rpcnet.NotFound, match="no such account"):
+                await read()
+        await assign(stranger("ann"), balance=50)
+        with pytest.raises(rpcnet.Unavailable, match="changed by another process"):
+            await read()
+        assert await read() == Account(50)
+
+
+@pytest.mark.parametrize(
+    ("amount", "doubt"),
+    [(1, "may or may not be committed"), (0, "cannot be confirmed"), (-5, "cannot be confirmed")],
+    ids=["writes", "reads", "raises"],
+)
+async def test_if_the_store_fails_only_a_block_that_has_written_may_be_committed(path, amount, doubt):
+    async with on_node(path) as (bank, _):
+        await bank.add("ann", 1)
+        with commits_held(path) as connection:
+            connection.execute("DROP TABLE rpcnet_values")
+        with pytest.raises(rpcnet.Unavailable, match=rf"account\('ann'\) {doubt}, because the store has failed"):
+            await bank.add("ann", amount)
 
 
 async def test_after_a_failure_of_the_store_all_rows_are_read_again(path, caplog):
