@@ -7,7 +7,8 @@ for that token.
 The rules of this file:
 
 * A node that has to join its cluster compares its store before it announces its services, and does not start if the
-  stores differ. So a wrong setting only concerns that start. If no peer announces services, it asks those that join.
+  stores differ. So a wrong setting only concerns that start. If no peer announces services, it asks the peers that
+  join, so nodes that start together with different stores may all fail.
 * After its start, a node only compares its store with peers that announce services. If the stores
   differ, it refuses the blocks of their common names for as long as that peer serves them. The peer does the same.
 """

@@ -235,7 +235,12 @@ class PostgreSQL(Database):
         """Apply writes in one transaction, and return the indexes of the units that were refused."""
         arguments = [(index, len(unit) == 1, *_columns_of(write)) for index, unit in enumerate(units) for write in unit]
         arguments.sort(key=lambda columns: columns[2:4])  # By name and key.
-        refused = await (await self._open()).query_arrays(_COMMIT, _COMMIT_TYPES, arguments)
+        session = await self._open()
+        statement = _COMMIT
+        if not session.is_direct:
+            # The server would go on waiting after the client has left. This setting ends with the transaction.
+            statement += f" FROM set_config('lock_timeout', '{LOCK_TIMEOUT}s', true)"
+        refused = await session.query_arrays(statement, _COMMIT_TYPES, arguments)
         return {index for (index,) in refused}
 
     def is_broken(self) -> bool:
@@ -264,7 +269,7 @@ class _Session:
         self._transformer = Transformer(connection)
         self._prepared: dict[str, bytes] = {}
         """The name of each statement that the server has prepared."""
-        self._is_direct = False
+        self.is_direct = False
         """Whether the connection has its own process in the server, which it does not have behind a pooler."""
         # libpq closes its descriptor when the connection fails, which must not happen while Trio watches it.
         self._socket = socket.socket(fileno=socket.dup(connection.fileno()))
@@ -273,8 +278,8 @@ class _Session:
     async def configure(self) -> None:
         """Apply rpcnet's settings, unless they could reach other clients."""
         [(process_id,)] = await self.query("SELECT pg_backend_pid()", ())
-        self._is_direct = process_id == self._libpq.backend_pid  # A pooler announces an id of its own.
-        if self._is_direct:
+        self.is_direct = process_id == self._libpq.backend_pid  # A pooler announces an id of its own.
+        if self.is_direct:
             await self.run_script(_SESSION)
 
     async def run_script(self, script: str) -> int | None:
@@ -293,7 +298,7 @@ class _Session:
         """Run a frequent statement that takes an array for each column of some rows, and return its rows."""
         arrays = list(map(_array, kinds, zip(*rows, strict=True)))
         formats = [Format.BINARY] * len(arrays)
-        if not self._is_direct:
+        if not self.is_direct:
             send = self._libpq.send_query_params
             return self._rows_of(await self._request(send, statement.encode(), arrays, None, formats, Format.BINARY))
         if statement not in self._prepared:
