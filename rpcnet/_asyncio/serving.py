@@ -29,7 +29,7 @@ from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._net.rpc.stream_values import CHUNK, SMALL_BYTES, Encode, send_values
 from rpcnet._services.direct import CLOSE_TIMEOUT, close_iterator
 from rpcnet._util.app_context import note_app_context
-from rpcnet._util.context import is_exiting, served_call
+from rpcnet._util.context import entering, is_exiting, served_call
 from rpcnet.files import FileBlocks
 
 from .guest import bridge_here
@@ -101,13 +101,15 @@ async def entered_in_asyncio(service: AbstractAsyncContextManager[Any]) -> Async
 
     async def stay() -> None:
         """Be the asyncio task that enters the service, and leaves it with the error of the Trio block, if any."""
-        async with service:
-            note_app_context()  # so that handlers see the context variables that `__aenter__` has set
-            entered.set()
-            await leave.wait()
-            is_exiting.set(True)
-            if failure is not None:
-                raise failure
+        with entering(asyncio.current_task()) as note_entered:
+            async with service:
+                note_entered()
+                note_app_context()  # so that handlers see the context variables that `__aenter__` has set
+                entered.set()
+                await leave.wait()
+                is_exiting.set(True)
+                if failure is not None:
+                    raise failure
 
     try:
         async with trio.open_nursery() as nursery:

@@ -33,7 +33,7 @@ from rpcnet._middleware.middleware import sole_error
 from rpcnet._services.plain_lifetime import lifetime_of
 from rpcnet._util.app_context import note_app_context
 from rpcnet._util.concurrency.threads import current_serving_run
-from rpcnet._util.context import is_exiting, serving_run
+from rpcnet._util.context import entering, is_exiting, serving_run
 from rpcnet._util.lost_work import note_lost_work
 from rpcnet.service import definition_of
 
@@ -287,7 +287,8 @@ class ServiceLifetimes:
             stack.push(partial(self._note_left, manager.name))
             self._entering = stack.enter_context(trio.CancelScope())
             exit_guard = stack.enter_context(trio.CancelScope())
-            await stack.enter_async_context(manager.context)
+            with entering(current_task()):
+                await stack.enter_async_context(manager.context)
             note_app_context()  # The service may have set further context variables for its handlers.
             if self._entering.cancel_called:
                 # `__aenter__` has returned in spite of the cancellation, for example because it had passed its last

@@ -57,6 +57,8 @@ def alarm[K, T, F: Callable[..., object]](
         check_own_method(method, schedule, where)
         if not _is_plain_function_of_one(at):
             raise ConfigError(f"{where}: at must be a plain function of the value, as in at=lambda room: room.ends_at")
+        if _has_swapped_parameters(method, values):
+            raise ConfigError(f"{where}: an alarm takes the key first, and then the value")
         if hasattr(method, SCHEDULE):
             raise ConfigError(f"{where}: @alarm must be its only decorator of rpcnet")
         setattr(method, SCHEDULE, schedule)
@@ -64,6 +66,13 @@ def alarm[K, T, F: Callable[..., object]](
         return method
 
     return decorate
+
+
+def _has_swapped_parameters(method: Callable[..., object], values: StoredMethod[Any, Any]) -> bool:
+    """Return whether the parameter for the key has the annotation of the stored value."""
+    value_type = signature_of(values.function).return_annotation
+    annotations = [parameter.annotation for parameter in signature_of(method).parameters.values()]
+    return value_type is not inspect.Signature.empty and annotations[1:2] == [value_type]
 
 
 def _is_plain_function_of_one(candidate: object) -> bool:

@@ -21,6 +21,7 @@ import dis
 import functools
 import inspect
 import logging
+import threading
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import (
@@ -39,7 +40,7 @@ import trio
 from rpcnet._util.app_context import note_app_context
 from rpcnet._util.concurrency.home_thread import HomeThread
 from rpcnet._util.concurrency.threads import Portal, run_with_portal
-from rpcnet._util.context import is_exiting
+from rpcnet._util.context import entering, is_exiting
 from rpcnet.errors import ConfigError
 
 log = logging.getLogger("rpcnet.node")
@@ -161,7 +162,8 @@ async def _in_thread(service: AbstractContextManager[Any], home: HomeThread | No
 
     def live(portal: Portal) -> None:
         """Run the whole life of the service. This is the function of the thread."""
-        with service:
+        with entering(threading.get_ident()) as note_entered, service:
+            note_entered()
             note_app_context()  # Record the context variables that `__enter__` has set.
             try:
                 portal.run(stay)  # Like `trio.from_thread.run`.
@@ -202,7 +204,8 @@ async def _live_at_home(
     entered = ExitStack()
 
     def enter() -> None:
-        entered.enter_context(service)
+        with entering(threading.get_ident()):
+            entered.enter_context(service)
         note_app_context()
 
     async def leave(*error: Any) -> bool | None:

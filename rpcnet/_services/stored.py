@@ -20,7 +20,7 @@ import inspect
 import re
 import types
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from typing import Any, Protocol, Self, overload
+from typing import TYPE_CHECKING, Any, Protocol, Self, overload
 
 import msgspec
 
@@ -149,6 +149,14 @@ class StoredValue[T](_Block):
         value: T = (await self._begin().__aenter__())[0]
         return value
 
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> object:
+            raise AttributeError(
+                f"a stored value has no attribute {name!r}. Use the value in a block, as in `async with "
+                "self.account(name) as account:`, or call get(), delete() or watch()"
+            )
+
     def get(self) -> Any:
         """Return a copy of the latest committed value, or None if the key has no row. In an async method, await it.
 
@@ -262,14 +270,14 @@ class StoredMethod[K, T]:
 
     def __init__(self, name: str, function: Callable[[Any, K], T], migrate: Sequence[Callable[[Any], Any]]) -> None:
         self.name = name
-        self._function = function
+        self.function = function
         self._migrate = migrate
         self.__doc__ = function.__doc__
 
     def __set_name__(self, cls: type, attribute: str) -> None:
         where = f"{cls.__name__}.{attribute}"
-        _, parameter = signature_of(self._function).parameters
-        annotations = annotations_of(cls, self._function, where)
+        _, parameter = signature_of(self.function).parameters
+        annotations = annotations_of(cls, self.function, where)
         if parameter not in annotations or "return" not in annotations:
             raise ConfigError(f"{where}: annotate the key and the result, as in `def cart(self, user: str) -> Cart`")
         key_type = annotations[parameter]
@@ -279,14 +287,15 @@ class StoredMethod[K, T]:
         read_key = key_reader(key_type)
         if read_key is None:
             raise ConfigError(
-                f"{where}: its key is {show(key_type)}, but must be a str, an int, bytes, a UUID or an enum"
+                f"{where}: its key is {show(key_type)}, but must be a str, an int, bytes, a UUID or an enum. "
+                "Join several parts into one string"
             )
         if not can_change_in_place(value_type):
             raise ConfigError(
                 f"{where}: a block cannot change {show(value_type)} in place, so its changes would be lost. Return a "
-                "list, a dict, or a dataclass that is not frozen"
+                "list, a dict, or a dataclass or model that is not frozen. For a key without a row, get() gives None"
             )
-        self.declaration = Declaration(self.name, self._function, key_type, value_type, read_key, self._migrate)
+        self.declaration = Declaration(self.name, self.function, key_type, value_type, read_key, self._migrate)
         setattr(cls, HAS_STORED, True)
 
     @overload
@@ -313,7 +322,7 @@ def stored(name: str, /, *, migrate: Callable[[Any], Any] | Sequence[Callable[[A
         name: identifies the values in the store, so that the class and the method can be renamed. It has up to 64
             letters, digits and characters of ``_.-``.
         migrate: takes the plain data of a row that another version of the value's class has written, and returns the
-            plain data for this version, or the value itself. It also gets rows that this version cannot read. For
+            plain data for this version, with all fields. It also gets rows that this version cannot read. For
             a further change, pass a list with the oldest function first. The store identifies a function by its name,
             and a row only goes through the functions that it has not been through.
 

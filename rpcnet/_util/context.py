@@ -75,6 +75,9 @@ own_node: ContextVar[Any] = ContextVar("rpcnet own node", default=None)
 is_exiting: ContextVar[bool] = ContextVar("rpcnet exiting", default=False)
 """Whether the current code runs for the ``__exit__`` or ``__aexit__`` of a service."""
 
+entering_runners: set[object] = set()
+"""The tasks, and the ids of the threads, that are inside the ``__enter__`` or ``__aenter__`` of a service."""
+
 current_bridge: ContextVar[Any] = ContextVar("rpcnet asyncio bridge", default=None)
 """The ``AsyncioBridge`` of the asyncio service or middleware that the current task belongs to; None outside of them."""
 
@@ -107,3 +110,13 @@ def detached() -> Iterator[None]:
         yield
     finally:
         served_call.reset(token)
+
+
+@contextmanager
+def entering(runner: object) -> Iterator[Callable[[], None]]:
+    """Keep a task or the id of a thread in ``entering_runners``, until the block ends or calls the given function."""
+    entering_runners.add(runner)
+    try:
+        yield lambda: entering_runners.discard(runner)
+    finally:
+        entering_runners.discard(runner)

@@ -253,32 +253,53 @@ async def test_migrate_converts_each_old_row_once(store):
         assert [await value("k").get(), await value("other").get()] == [later(6), later(1)]
 
 
-async def test_migrate_gets_plain_data_and_may_return_the_value_itself(path):
+async def test_migrate_gets_and_returns_plain_data(path):
     @dataclass
     class New:
         status: StatusWithInsertion
         due: datetime
 
-    def as_data(data):
+    def renumber(data):
         assert data == {"status": 2, "due": "2030-10-27T02:30:00+01:00"}
         return data | {"status": StatusWithInsertion.PAID.value}
 
-    def as_value(data):
-        return New(StatusWithInsertion.PAID, SECOND_HALF_PAST_TWO)
-
-    for migrate in (as_data, as_value):
-        store = path.with_stem(migrate.__name__)
-        await write(store, version(status=Status.PAID, due=SECOND_HALF_PAST_TWO))
-        assert repr(await read(store, New, migrate=migrate)) == repr(as_value(None))
+    await write(path, version(status=Status.PAID, due=SECOND_HALF_PAST_TWO))
+    assert repr(await read(path, New, migrate=renumber)) == repr(New(StatusWithInsertion.PAID, SECOND_HALF_PAST_TWO))
 
 
-async def test_migrate_may_return_a_list_of_objects(path):
+async def test_migrate_may_turn_numbers_into_objects(path):
     def to_objects(data):
-        return [CENTS(price * 100) for price in data]
+        return [{"cents": price * 100} for price in data]
 
     async with served(path, list[int], lambda: [3]) as value, value("k"):
         pass
     assert await read(path, list[CENTS], migrate=to_objects) == [CENTS(300)]
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize(
+    ("convert", "cause"),
+    [
+        (lambda data: {"credit": data["balance"]}, "has left out the field points"),
+        (lambda data: data, "has neither removed the old field balance nor set the new field credit"),
+        (lambda data: {"cerdit": data.pop("balance")} | data, "has added the field cerdit"),
+    ],
+)
+async def test_no_default_replaces_the_data_that_a_migration_has_forgotten(path, caplog, convert, cause, is_nested):
+    old, new = version(balance=70, points=5), version(credit=0, points=0)
+
+    def migrate(data):
+        return [convert(item) for item in data] if is_nested else convert(data)
+
+    async with served(path, list[old] if is_nested else old, lambda: [old()] if is_nested else old()) as value:
+        await assign(value("k"))
+    with pytest.raises(rpcnet.DataLoss):
+        await read(path, list[new] if is_nested else new, migrate=migrate)
+    assert f"migrate {cause}" in caplog.text
+
+
+def returns_an_object(data):
+    return CENTS()
 
 
 def returns_nothing(data):
@@ -305,6 +326,7 @@ def misspells(data):
     ("migrate", "cause"),
     [
         (returns_nothing, "returned None"),
+        (returns_an_object, "only plain data"),
         (raises, "no such field"),
         (wrong_type, "cents"),
         (misspells, "cnets"),
@@ -332,7 +354,7 @@ async def test_an_old_version_refuses_converted_rows_even_if_their_fields_fit(pa
     async with served(path, EUROS) as at_old:
         await assign(at_old("k"), price=3)
         await write(path, version(price=0, unit="cent"), migrate=in_cents)
-        with pytest.raises(rpcnet.DataLoss):
+        with pytest.raises(rpcnet.DataLoss, match="upgrade this node"):
             await at_old("k").get()
     assert "a newer version has converted them with migrate=in_cents" in await refusal(path, EUROS)
 

@@ -43,6 +43,7 @@ class ExclusiveBlock(Block):
     """One use of a value, as a context manager for threads and for tasks."""
 
     __slots__ = ("_cache", "_position", "start")
+    is_alarm = False
 
     def __init__(self, cache: ExclusiveCache, key: Any, start: Callable[[], Any]) -> None:
         super().__init__(key[0], None)  # The method has one parameter.

@@ -50,7 +50,7 @@ from rpcnet._handlers.threads.limiter import ThreadLimiter
 from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._services.loaded import LoadedStatistics
 from rpcnet._util.concurrency.threads import in_asyncio_task
-from rpcnet._util.context import inherited_deadline, served_call
+from rpcnet._util.context import entering_runners, inherited_deadline, served_call
 from rpcnet._util.error_copies import copy_of_error
 from rpcnet.config import RpcConfig
 from rpcnet.errors import DeadlineExceeded, ResourceExhausted, Unavailable
@@ -82,7 +82,6 @@ class Owner(Protocol):
     token: trio.lowlevel.TrioToken
     thread: int
     now: Callable[[], float]
-    lifetime_task: trio.lowlevel.Task
     lock: threading.RLock
     threads: ThreadLimiter
     config: RpcConfig
@@ -331,8 +330,11 @@ class KeyLines:
             await self._wait(block, deadline)
 
     async def _wait(self, block: Block, deadline: float) -> None:
-        if trio.lowlevel.current_task() is self.owner.lifetime_task:
-            raise RuntimeError(f"{self.label(block.key)}: no block can begin before its node has started")
+        if not self._may_claim and block.runner in entering_runners:
+            raise RuntimeError(
+                f"{self.label(block.key)}: no block can begin before its node has started. Let the method return the "
+                "first value of a key, or make a call after the start"
+            )
         self._waits += 1
         self._n_waiting += 1
         block.waits_since = self.owner.now()
@@ -395,7 +397,7 @@ class KeyLines:
         if first is not None and first.is_running and first.number != _NO_METHOD:
             return f"{self.owner.name_of_method(first.number)}, which is inside a block of this key"
         if not self._may_claim:
-            return "its node to start, which a service must not do while it is entered"
+            return "its node to start"
         return entry.state.value
 
     def _error_of_wait(self, block: Block) -> Exception:

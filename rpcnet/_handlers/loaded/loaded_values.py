@@ -599,8 +599,6 @@ class LoadedValues:
     thread: int
     now: Callable[[], float]
     """Returns the time of Trio, in any thread."""
-    lifetime_task: trio.lowlevel.Task
-    """The task that enters and leaves the services."""
     _nursery: trio.Nursery
     _context: Context
 
@@ -691,7 +689,6 @@ class LoadedValues:
         self.token = trio.lowlevel.current_trio_token()
         self.thread = threading.get_ident()
         self.now = trio.lowlevel.current_clock().current_time
-        self.lifetime_task = trio.lowlevel.current_task()
         node = own_node.get()
         failure = None
         try:

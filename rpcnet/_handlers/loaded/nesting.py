@@ -23,6 +23,8 @@ Position = tuple[object, object]
 class WritingBlock(Protocol):
     """A block that writes its values at its end."""
 
+    is_alarm: bool
+
     def label(self) -> str:
         """Return how messages name the values."""
 
@@ -40,6 +42,12 @@ def note_entered(owner: Owner, runner: object, block: WritingBlock) -> Position:
     """
     position = (runner, served_call.get())
     outer = owner.writing_blocks.setdefault(position, block)
+    if outer is not block and outer.is_alarm:
+        raise RuntimeError(
+            f"the block of {block.label()} is inside the alarm of {outer.label()}, which is a block too. Change "
+            "another key with a call, as in rpcnet.current_node().stub(Service).method(key, id), whose receiver "
+            "remembers the id"
+        )
     if outer is not block:
         raise error_of_nesting(block.label(), outer.label())
     return position

@@ -88,18 +88,18 @@ class Alarm:
         """Be the handler of an async alarm."""
         key = self._key_from(encoded)
         with self._counting(key) as delays:
-            async with (block := Transaction([key], creates=False)) as values:
+            async with (block := Transaction([key], is_alarm=True)) as values:
                 if values and (time := self._due_time(block, key, values[0], delays)) is not None:
                     awaitable: Awaitable[object] = self._method(key.typed, values[0])
-                    await awaitable
+                    self._check_result(await awaitable, values[0])
                     self._note_fired(block, key, values[0], time)
 
     def run_in_thread(self, encoded: bytes) -> None:
         """Be the handler of a plain alarm."""
         key = self._key_from(encoded)
-        with self._counting(key) as delays, (block := Transaction([key], creates=False)) as values:
+        with self._counting(key) as delays, (block := Transaction([key], is_alarm=True)) as values:
             if values and (time := self._due_time(block, key, values[0], delays)) is not None:
-                self._method(key.typed, values[0])
+                self._check_result(self._method(key.typed, values[0]), values[0])
                 self._note_fired(block, key, values[0], time)
 
     def _due_time(self, block: Transaction, key: StoredKey, value: object, delays: list[float]) -> int | None:
@@ -113,6 +113,10 @@ class Alarm:
             return None
         delays.append(delay)
         return time
+
+    def _check_result(self, result: object, value: object) -> None:
+        if type(result) is type(value) and result is not value:
+            raise TypeError(f"{self.name} has returned a new value, which would not be stored; change it in place")
 
     def _note_fired(self, block: Transaction, key: StoredKey, value: object, time: int) -> None:
         """Let the block commit a time as fired, if the method has left that time in the value."""

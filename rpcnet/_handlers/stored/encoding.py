@@ -11,7 +11,6 @@ The rules of this file:
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
 from typing import Any
 
 import cbor2
@@ -30,6 +29,7 @@ from rpcnet._types.models import CYCLE
 from rpcnet._types.pydantic_kinds import is_pydantic_model
 from rpcnet.errors import DataLoss, Internal, ResourceExhausted
 
+from .migrated import mistakes
 from .round_trip import first_loss, with_all_fields_set
 from .schemas import Schemas
 
@@ -58,8 +58,7 @@ class RowCodec:
 
     def __init__(self, declaration: Declaration) -> None:
         method = stored_method(declaration.name, declaration.key_type, declaration.value_type)
-        migrate: Any = declaration.migrate or ()
-        self._migrations = [migrate] if callable(migrate) else list(migrate)
+        self._migrations = declaration.migrate
         self.schemas = Schemas(method, [function.__name__ for function in self._migrations])
         self._codec = compile_method(
             method, max_depth=_MAX_DEPTH, max_bytes=MAX_VALUE_BYTES, engine=native_codec()
@@ -75,7 +74,12 @@ class RowCodec:
         text = str(error)
         if not text.startswith(self._prefix):
             return f"{type(error).__name__}: {text}"
-        return text.removeprefix(self._prefix).removeprefix("returned ").replace("result", "value", 1)
+        return (
+            text.removeprefix(self._prefix)
+            .removeprefix("returned ")
+            .replace("the wrong type: ", "")
+            .replace("result", "value", 1)
+        )
 
     def _write_plain(self, data: Any) -> bytes:
         return bytes(with_zones(bytes(MessageSizer(MAX_VALUE_BYTES).encode(data)), data))
@@ -92,9 +96,11 @@ class RowCodec:
             return self._decode(row)
         except Exception as error:
             log.error("the stored value of %s cannot be read: %s", label, self._problem(error))  # noqa: TRY400
+            remedy = "a function in migrate= can repair the value"
+            if row.schema > self.schemas.number:
+                remedy = "a newer version of the service has written the value, so upgrade this node"
             raise DataLoss(
-                f"the stored value of {label} cannot be read. The node's log has the cause, and a function in "
-                "migrate= can repair the value"
+                f"the stored value of {label} cannot be read. The node's log has the cause, and {remedy}"
             ) from error
 
     def _decode(self, row: Row) -> Copy:
@@ -125,29 +131,25 @@ class RowCodec:
 
     def _migrated(self, row: Row, n_migrations: int) -> Copy:
         """Return the value that the last functions in ``migrate=`` make of a row."""
-        data = self._read_plain(row.value)
+        encoded = row.value
         for migrate in self._migrations[-n_migrations:]:
-            old_fields = set(data) if type(data) is dict else set()
-            data = migrate(data)
-            if data is None:
-                raise TypeError(f"{migrate.__name__} has returned None instead of the data")
-        # An old field may be left over. But if a new field is misspelled, the default would replace its content.
-        if type(data) is dict and self.schemas.fields is not None and not self.schemas.has_extra_fields:
-            for name in data:
-                if name not in old_fields and name not in self.schemas.fields:
-                    raise TypeError(f"{migrate.__name__} has added the field {name!r}, which the class lacks")
-        return Copy(self._codec.decode(self._encode_migrated(data)), self.schemas.number)
+            before = encoded
+            data = migrate(self._read_plain(before))
+            encoded = self._write_migrated(data, migrate.__name__)
+        value = self._codec.decode(encoded)
+        for mistake in mistakes(*map(self._read_plain, (before, encoded, self._encode(value)))):
+            raise TypeError(f"{migrate.__name__} {mistake}")
+        return Copy(value, self.schemas.number)
 
-    def _encode_migrated(self, result: Any) -> bytes:
-        """Encode the result of a function in ``migrate=``, which is the value itself or plain data."""
-        if type(result) not in _PLAIN:
-            return self._encode(result)
-        with suppress(TypeError, Internal):  # The value itself may be a list or a dict too.
-            return self._encode(result)
+    def _write_migrated(self, data: Any, function: str) -> bytes:
+        # An object would not show which of its fields have got their defaults.
+        problem = f"{function} must return only plain data, such as dicts, lists, strings and numbers"
+        if type(data) not in _PLAIN:
+            raise TypeError(f"{problem}, but has returned {'None' if data is None else type(data).__name__}")
         try:
-            return self._write_plain(result)
+            return self._write_plain(data)
         except cbor2.CBOREncodeError as error:
-            raise TypeError(f"migrate= must return the value itself, or only plain data: {error}") from None
+            raise TypeError(f"{problem}: {error}") from None
 
     # --- writing
 

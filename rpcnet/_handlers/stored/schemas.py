@@ -92,7 +92,7 @@ class Schemas:
             self.learn(records)
             for number, reading in self.readings.items():
                 if reading.problem and await self._has_rows(connection, number):
-                    remedy = reading.remedy or self._remedy()
+                    remedy = reading.remedy or f"A new field needs a default. {self._remedy()}"
                     raise ConfigError(f"{label} cannot read its stored values: {reading.problem}. {remedy}")
             if own_number is not None:
                 self.number = own_number
@@ -106,11 +106,11 @@ class Schemas:
     def _remedy(self) -> str:
         if self._migration:
             return (
-                f"Undo the change, or write migrate=[{', '.join(self._migrations)}, function], where the new function "
+                f"For another change, write migrate=[{', '.join(self._migrations)}, function], where the new function "
                 "takes the plain data of such a row, and returns the data for this class"
             )
         return (
-            f'Undo the change, or write @rpcnet.stored("{self._name}", migrate=function), where the function takes '
+            f'For another change, write @rpcnet.stored("{self._name}", migrate=function), where the function takes '
             "the plain data of such a row, and returns the data for this class"
         )
 

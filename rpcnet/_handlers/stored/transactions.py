@@ -34,7 +34,7 @@ from rpcnet._handlers.loaded.lines import Block, KeyLines, current_task
 from rpcnet._handlers.loaded.nesting import Position, note_entered
 from rpcnet._handlers.loaded.pending import Pending, shielded
 from rpcnet._store.rows import ABSENT, NO_VERSION, UNEXAMINED, Row, Write
-from rpcnet._util.concurrency.threads import check_thread, in_event_loop, run_from_thread
+from rpcnet._util.concurrency.threads import in_event_loop, run_from_thread
 from rpcnet._util.context import inherited_deadline
 from rpcnet.errors import ResourceExhausted, Unavailable
 
@@ -210,11 +210,11 @@ class Transaction:
     Args:
         keys: the keys, in the application's order.
         only_deletes: whether the block removes its rows without reading their values.
-        creates: whether a key without a row gets its first value. Otherwise entering returns an empty list for it.
+        is_alarm: whether the block runs an alarm. If the key has no row, entering then returns an empty list.
     """
 
-    def __init__(self, keys: Sequence[StoredKey], *, only_deletes: bool = False, creates: bool = True) -> None:
-        self._creates = creates
+    def __init__(self, keys: Sequence[StoredKey], *, only_deletes: bool = False, is_alarm: bool = False) -> None:
+        self.is_alarm = is_alarm
         self._owner = keys[0].table.lines.owner
         self._only_deletes = only_deletes
         self._position: Position | None = None
@@ -257,7 +257,10 @@ class Transaction:
             raise
 
     async def __aenter__(self) -> list[Any]:
-        check_thread(self._owner.thread)
+        if threading.get_ident() != self._owner.thread:
+            raise RuntimeError(
+                f"{self.label()}: `async with` only works in the node's event loop; in a plain def, write `with`"
+            )
         runner = current_task()
         self._position = note_entered(self._owner, runner, self)
         try:
@@ -300,7 +303,7 @@ class Transaction:
 
     def _decode(self) -> list[Any]:
         is_absent = self._parts[0].base is ABSENT
-        if self._only_deletes or (is_absent and not self._creates):
+        if self._only_deletes or (is_absent and self.is_alarm):
             for part in self._parts:
                 part.is_deleted = True
             return []
