@@ -46,12 +46,11 @@ _READ = "SELECT version, schema, value, alarm_at, alarm_fired FROM rpcnet_values
 _VERSION = "SELECT version FROM rpcnet_values WHERE name = ? AND key = ?"
 _DELETE = "DELETE FROM rpcnet_values WHERE name = ? AND key = ? AND version = ?"
 _INSERT = "INSERT INTO rpcnet_values VALUES (?1, ?2, ?3, ?4, ?5, ?6, NULL, 0, ?7) ON CONFLICT DO NOTHING"
-# An alarm whose time stays the same keeps its backoff.
-_UPDATE = """UPDATE rpcnet_values SET
-        version = ?3, schema = ?4, alarm_at = ?5, alarm_fired = ?6, value = ?7,
-        alarm_retry = CASE WHEN alarm_at = ?5 THEN alarm_retry END,
-        alarm_attempts = CASE WHEN alarm_at = ?5 THEN alarm_attempts ELSE 0 END
-    WHERE name = ?1 AND key = ?2 AND version = ?8"""
+_UPDATE = """UPDATE rpcnet_values SET version = ?3, schema = ?4, alarm_fired = ?6, value = ?7{}
+    WHERE name = ?1 AND key = ?2 AND version = ?8{}"""
+# An alarm whose time stays the same keeps its backoff. SQLite rewrites an index if a statement sets its columns.
+_UPDATE_WITH_SAME_ALARM = _UPDATE.format("", " AND (alarm_at = ?5 OR coalesce(alarm_at, alarm_retry, ?5) IS NULL)")
+_UPDATE_WITH_NEW_ALARM = _UPDATE.format(", alarm_at = ?5, alarm_retry = NULL, alarm_attempts = 0", "")
 
 
 class SQLite(Database):
@@ -176,7 +175,7 @@ class _File:
 
     def check_path(self) -> None:
         """Raise if the file was removed or replaced. SQLite would go on with the old file, which nobody can open."""
-        if self._path is not None and Path(self._path).stat().st_ino != self._inode:
+        if self._path is not None and os.stat(self._path).st_ino != self._inode:  # noqa: PTH116 - faster
             raise StoreError("the file was replaced")
 
     @contextmanager
@@ -255,5 +254,7 @@ class _File:
         elif write.expected == NO_VERSION:
             cursor = self.connection.execute(_INSERT, columns)
         else:
-            cursor = self.connection.execute(_UPDATE, (*columns, write.expected))
+            cursor = self.connection.execute(_UPDATE_WITH_SAME_ALARM, (*columns, write.expected))
+            if not cursor.rowcount:
+                cursor = self.connection.execute(_UPDATE_WITH_NEW_ALARM, (*columns, write.expected))
         return cursor.rowcount == 1
