@@ -60,7 +60,7 @@ nav:
       - performance.md
       - Services and calls:
           - reference/types.md
-      - reference/store.md
+          - reference/store.md
           - reference/testing.md
           - reference/gateway-json.md
           - protocol.md
