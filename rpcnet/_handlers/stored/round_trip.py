@@ -10,7 +10,9 @@ from __future__ import annotations
 import functools
 import types
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from itertools import chain
+from operator import itemgetter
 from typing import Any
 
 import attrs
@@ -34,11 +36,11 @@ def first_loss(written: Any, read: Any) -> str | None:
     if kind is type(read) and layout_of(kind) is not None:  # type: ignore[arg-type]
         return _loss_in_attributes(written, read)
     if isinstance(written, _SEQUENCES) and isinstance(read, _SEQUENCES) and len(written) == len(read):
-        if are_immutable(written) and written == read:
+        if _are_plainly_equal(list(written), list(read)):
             return None
         losses = ((index, first_loss(*pair)) for index, pair in enumerate(zip(written, read, strict=True)))
     elif isinstance(written, Mapping) and isinstance(read, Mapping) and written.keys() == read.keys():
-        if are_immutable(written.values()) and written == read:
+        if _are_plainly_equal(list(written.values()), [read[key] for key in written]):
             return None
         losses = ((key, first_loss(inner, read[key])) for key, inner in written.items())
     elif isinstance(written, _SETS) and not are_immutable(written) and written == read:
@@ -47,6 +49,47 @@ def first_loss(written: Any, read: Any) -> str | None:
     else:
         return difference(written, read)
     return next((f"[{step!r:.40}]{path}" for step, path in losses if path is not None), None)
+
+
+def _are_plainly_equal(written: list[Any], read: list[Any]) -> bool:
+    """Compare two lists of the same length, one attribute of all their objects at a time. False means "not sure".
+
+    For many objects of one class, this is several times faster than a comparison of each pair.
+    """
+    kinds = set(map(type, written))
+    if kinds <= IMMUTABLE:
+        return written == read
+    kind = kinds.pop()
+    if kinds or set(map(type, read)) != {kind}:
+        return False
+    if kind is list:
+        has_same_lengths = list(map(len, written)) == list(map(len, read))
+        return has_same_lengths and _are_plainly_equal(list(chain(*written)), list(chain(*read)))
+    layout = layout_of(kind)
+    if layout is None:
+        return not issubclass(kind, Collection) and not any(map(_differ, written, read))
+    if len(set(map(id, written))) < len(written):  # If they all refer to their parent, each round would be larger.
+        return False
+    try:
+        columns = [_columns(objects, layout.slots) for objects in (written, read)]
+    except AttributeError, KeyError:  # The objects do not all have the same attributes.
+        return False
+    before, after = columns
+    return before.keys() == after.keys() and all(_are_plainly_equal(before[name], after[name]) for name in before)
+
+
+def _differ(written: Any, read: Any) -> bool:
+    return difference(written, read) is not None
+
+
+def _columns(objects: list[Any], slots: Mapping[str, Any]) -> dict[str, list[Any]]:
+    """Return the values of each attribute that any of some objects has."""
+    columns = {name: list(map(slot.__get__, objects)) for name, slot in slots.items() if name not in _BOOKKEEPING}
+    if hasattr(objects[0], "__dict__"):
+        attributes = list(map(vars, objects))
+        for name in set().union(*attributes) - _BOOKKEEPING:
+            columns[name] = list(map(itemgetter(name), attributes))
+    return columns
 
 
 def _loss_in_attributes(written: Any, read: Any) -> str | None:
