@@ -12,6 +12,7 @@ import importlib.util
 import json
 import re
 import secrets
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -45,7 +46,7 @@ HERE = Path(__file__).resolve().parent
 WARM_UP = 0.25
 """The time before each measurement, as a share of it."""
 _PACKAGES = (
-    *("rpcnet", "trio", "pydantic", "msgspec", "grpcio", "pygrpc-native", "protobuf"),
+    *("rpcnet", "trio", "pydantic", "msgspec", "grpcio", "pygrpc-native", "nats-py", "protobuf"),
     *("fastapi", "uvicorn", "httptools", "httpx"),
 )
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "performance.md"
@@ -145,6 +146,8 @@ def measure(names: Sequence[str], *, rounds: int, seconds: float, clients: int) 
     for name in names:
         if missing := [module for module in CANDIDATES[name].needs if not is_installed(module)]:
             print(f"skipped: {name}, because {missing[0]} is not installed", file=sys.stderr)
+        elif name == "nats" and shutil.which("nats-server") is None:
+            print("skipped: nats, because nats-server is not on the PATH", file=sys.stderr)
         else:
             plan.append((name, CELLS, 1))
     plan += [(name, SHARED_CELLS, clients) for name, _, _ in plan if name in SHARED_CANDIDATES and clients > 1]

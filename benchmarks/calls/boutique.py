@@ -46,7 +46,7 @@ class Candidate:
     """One way to write the shop, and one row of the tables."""
 
     library: str
-    """Its program is ``peers/boutique/with_<library>.py``."""
+    """``rpcnet``, ``grpc`` or ``pygrpc-native``."""
     style: str
     """The kind of handlers: ``asyncio`` or ``plain``."""
     messages: str
@@ -56,7 +56,7 @@ class Candidate:
 
     @property
     def title(self) -> str:
-        library = {"rpcnet": "rpcnet", "grpc": "gRPC"}[self.library]
+        library = {"rpcnet": "rpcnet", "grpc": "gRPC", "pygrpc-native": "pygrpc-native without TLS"}[self.library]
         style = {"asyncio": "asyncio", "plain": "plain `def`"}[self.style]
         title = f"{library}, {style}, {self.messages}"
         if self.checkout:
@@ -70,9 +70,11 @@ class Candidate:
 CANDIDATES = {
     "asyncio": Candidate("rpcnet", "asyncio", "dataclasses"),
     "grpc-asyncio": Candidate("grpc", "asyncio", "protobuf"),
+    "native-asyncio": Candidate("pygrpc-native", "asyncio", "protobuf"),
     "asyncio-protobuf": Candidate("rpcnet", "asyncio", "protobuf"),
     "plain": Candidate("rpcnet", "plain", "dataclasses"),
     "grpc-plain": Candidate("grpc", "plain", "protobuf"),
+    "native-plain": Candidate("pygrpc-native", "plain", "protobuf"),
     "plain-protobuf": Candidate("rpcnet", "plain", "protobuf"),
 }
 """In the order of their turns: gRPC is measured between the candidates that are compared with it."""
@@ -121,7 +123,7 @@ class Shop:
         self._candidate = candidate
         self._launcher = launcher
         self._directory = directory
-        self._module = f"peers.boutique.with_{candidate.library}"
+        self._module = "peers.boutique.with_rpcnet" if candidate.library == "rpcnet" else "peers.boutique.with_grpc"
         self._addresses: dict[str, str] = {}
         self._servers: list[Child] = []
         self.start_cpu_seconds = 0.0
@@ -133,6 +135,7 @@ class Shop:
     def _start(self, role: str, arguments: Sequence[str]) -> Child:
         settings = {
             "role": role,
+            "library": self._candidate.library,
             "style": self._candidate.style,
             "messages": self._candidate.messages,
             "directory": str(self._directory),
@@ -237,6 +240,9 @@ def selected_candidates(options: argparse.Namespace) -> Iterator[Candidate]:
         if candidate.messages == "protobuf" and not is_installed("grpc_tools"):
             progress(f"skipped: {name}, because grpcio-tools is not installed")
             continue
+        if candidate.library == "pygrpc-native" and not is_installed("pygrpc_native"):
+            progress(f"skipped: {name}, because pygrpc-native is not installed")
+            continue
         yield candidate
         if options.against:
             yield attrs.evolve(candidate, checkout=options.against)
@@ -249,7 +255,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     began = Moment.now()
     results = measure(list(selected_candidates(options)), options.rounds, options.seconds)
-    print(*tables(results), conditions_since(began, options, ["grpcio", "protobuf"]), sep="\n\n")
+    print(*tables(results), conditions_since(began, options, ["grpcio", "pygrpc-native", "protobuf"]), sep="\n\n")
 
 
 if __name__ == "__main__":

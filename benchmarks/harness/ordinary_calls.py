@@ -24,6 +24,7 @@ from typing import Any, get_type_hints
 import attrs
 import pydantic
 
+from harness.measure import process_cpu_seconds
 from harness.messages import Item, Order, Row
 from harness.peering import Loop
 
@@ -137,12 +138,12 @@ class Arguments:
     """That of the server, for the role ``call``."""
 
 
-def announce(port: int | str) -> None:
-    """Print the server's address. A thread then answers each line of input with the processor time so far."""
+def announce(port: int | str, helper_pids: Sequence[int] = ()) -> None:
+    """Print the server's address. A thread then answers each line of input with its CPU time, with its helpers."""
 
     def answer() -> None:
         for _ in sys.stdin:
-            _say(cpu_seconds=time.process_time())
+            _say(cpu_seconds=time.process_time() + sum(map(process_cpu_seconds, helper_pids)))
         os._exit(0)
 
     _say(address=f"{HOST}:{port}")

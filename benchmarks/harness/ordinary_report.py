@@ -37,6 +37,7 @@ CANDIDATES = {
     "pygrpc-native": Candidate(
         "pygrpc-native, without TLS", "peers/ordinary_grpc.py", "native", (*_GRPC, "pygrpc_native")
     ),
+    "nats": Candidate("NATS and msgspec, without TLS", "peers/ordinary_nats.py", "-", ("nats",)),
     "trio": Candidate("rpcnet: Trio, Trio, dataclasses", _RPCNET, "trio,trio,dataclasses"),
     "grpc.aio": Candidate("grpc.aio, protobuf", "peers/ordinary_grpc.py", "aio", _GRPC),
     "asyncio-protobuf": Candidate(
@@ -52,7 +53,7 @@ CANDIDATES = {
     "limit": Candidate("limit: msgspec over asyncio TLS, no deadline", "peers/ordinary_limit.py", "-", ("msgspec",)),
 }
 """In the order of their turns: each reference is measured close to those that are compared with it."""
-RIVALS = ("grpc-pydantic", "pygrpc-native")
+RIVALS = ("grpc-pydantic", "pygrpc-native", "nats")
 """The candidates in a table of their own, which compares ``asyncio`` with them."""
 CELLS = (("get", 1), ("get", 32), ("order", 1), ("order", 32), ("rows", 1))
 """The workloads, each with its calls in flight."""
@@ -148,7 +149,10 @@ def markdown(turns: Sequence[Turn], session: dict[str, Any]) -> str:
     """Return the tables, and the conditions of the session."""
     parts = [table(rates(turns), CELLS)]
     if rivals := rivals_table(turns):
-        parts += ["The ratio of rpcnet with asyncio and pydantic to other uses of gRPC, and their rates:", rivals]
+        parts += [
+            "The ratio of rpcnet with asyncio and pydantic to other uses of gRPC and to NATS, and their rates:",
+            rivals,
+        ]
     if shared := rates(turns, is_shared=True):
         clients = max(turn.clients for turn in turns)
         title = f"One server with {clients} client processes, in calls per second of the server's CPU time:"
@@ -159,7 +163,7 @@ def markdown(turns: Sequence[Turn], session: dict[str, Any]) -> str:
 def conditions(session: dict[str, Any]) -> str:
     """Return a paragraph that says how and where a session was measured."""
     machine, versions = session["machine"], session["versions"]
-    shown = ("grpcio", "pygrpc-native", "protobuf", "pydantic", "fastapi", "aiohttp")
+    shown = ("grpcio", "pygrpc-native", "nats-py", "protobuf", "pydantic", "fastapi", "aiohttp")
     libraries = "".join(f"{name} {versions[name]}, " for name in shown if name in versions)
     paragraph = (
         f"Medians of {session['rounds']} alternating rounds of {session['seconds']:g} s on loopback, with the engine "

@@ -19,11 +19,11 @@ from harness.peering import AsyncioLoop
 
 STRUCTS = Classes.defined_by(lambda name, fields: msgspec.defstruct(name, list(fields.items())))
 _HEAD = struct.Struct("!IB")
-_NUMBERS = {"get": 0, "order": 1, "rows": 2}
-_HANDLERS = (value_of, lambda order: STRUCTS.build_order(read_order(order)), STRUCTS.build_rows)
-_REQUESTS = [msgspec.msgpack.Decoder(kind).decode for kind in (tuple[str, int], tuple[STRUCTS.order], tuple[int])]
-_ANSWERS = [msgspec.msgpack.Decoder(kind).decode for kind in (str, STRUCTS.order, list[STRUCTS.row])]
-_encode = msgspec.msgpack.Encoder().encode
+NUMBERS = {"get": 0, "order": 1, "rows": 2}
+HANDLERS = (value_of, lambda order: STRUCTS.build_order(read_order(order)), STRUCTS.build_rows)
+REQUESTS = [msgspec.msgpack.Decoder(kind).decode for kind in (tuple[str, int], tuple[STRUCTS.order], tuple[int])]
+ANSWERS = [msgspec.msgpack.Decoder(kind).decode for kind in (str, STRUCTS.order, list[STRUCTS.row])]
+encode = msgspec.msgpack.Encoder().encode
 
 
 class Frames(asyncio.Protocol):
@@ -53,7 +53,7 @@ class Frames(asyncio.Protocol):
         """Queue a frame. Answers are written at the end of ``data_received``."""
         if not self._output and not is_answer:
             asyncio.get_running_loop().call_soon(self._flush)
-        body = _encode(value)
+        body = encode(value)
         self._output += _HEAD.pack(len(body), method), body
 
     def _flush(self) -> None:
@@ -64,7 +64,7 @@ class Frames(asyncio.Protocol):
 
 async def serve(arguments: Arguments) -> None:
     def answer(frames: Frames, method: int, body: bytearray) -> None:
-        frames.send(method, _HANDLERS[method](*_REQUESTS[method](body)), is_answer=True)
+        frames.send(method, HANDLERS[method](*REQUESTS[method](body)), is_answer=True)
 
     context = tls_context(arguments.directory, "server")
     server = await asyncio.get_running_loop().create_server(lambda: Frames(answer), HOST, 0, ssl=context)
@@ -74,12 +74,12 @@ async def serve(arguments: Arguments) -> None:
 
 async def call_server(arguments: Arguments) -> None:
     def call(method: str, values: Sequence[Any]) -> asyncio.Future[Any]:
-        frames.send(_NUMBERS[method], values, is_answer=False)
+        frames.send(NUMBERS[method], values, is_answer=False)
         waiting.append(loop.create_future())
         return waiting[-1]
 
     loop, waiting = asyncio.get_running_loop(), collections.deque[asyncio.Future[Any]]()
-    frames = Frames(lambda _, method, body: waiting.popleft().set_result(_ANSWERS[method](body)))
+    frames = Frames(lambda _, method, body: waiting.popleft().set_result(ANSWERS[method](body)))
     context, port = tls_context(arguments.directory, "client"), int(arguments.address.rpartition(":")[2])
     transport, _ = await loop.create_connection(lambda: frames, HOST, port, ssl=context)
     await call_in_tasks(AsyncioLoop(), STRUCTS, call)

@@ -3,7 +3,8 @@
 * *late*: how late alarms begin, of which 20 a second are due, during 100 other writes a second.
 * *backlog*: the time and the memory for many alarms with the same time, and the latency of other calls meanwhile.
 * *idle*: the queries of each node while many alarms wait for a later time.
-* *watchers*: how soon a change reaches many watchers of a key, and what a watcher costs that never reads.
+* *watchers*: how soon a change reaches many watchers of a key.
+* *stalled*: what a watcher costs that never reads.
 """
 
 from __future__ import annotations
@@ -19,7 +20,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # for the code that all benchmarks share
 
@@ -122,16 +122,18 @@ async def watchers(_store: str, nodes: Nodes, options: argparse.Namespace) -> No
         counts = await asyncio.gather(*(anext(stream) for stream in streams))
         seconds = time.monotonic() - began_at
         print(f"a change has reached {sum(count.total for count in counts):,} watchers after {seconds:.2f} s")
-    await with_a_watcher_that_never_reads(nodes, counters, options)
 
 
-async def with_a_watcher_that_never_reads(nodes: Nodes, counters: Any, options: argparse.Namespace) -> None:
+async def stalled_watcher(_store: str, nodes: Nodes, options: argparse.Namespace) -> None:
+    counters = nodes.client.stub(Counters, timeout=10 * TIMEOUT)
     names = ("watched", "unwatched")
     for name in names:
-        await counters.fill(name, 100)
+        await counters.fill(name, 300)
     rates = dict.fromkeys(names, 0.0)
     before = sum(map(peak_megabytes, nodes.children))
     async with counters.follow("watched"):
+        # This fills the window of the stream.
+        await call_for(options.seconds / 2, nodes, partial(counters.add, amount=1), ["watched"], 1)
         for name in names * 10:
             rate, _ = await call_for(options.seconds / 20, nodes, partial(counters.add, amount=1), [name], 1)
             rates[name] += rate
@@ -145,6 +147,7 @@ PARTS: dict[str, Callable[..., Awaitable[None]]] = {
     "backlog": backlog,
     "idle": idle,
     "watchers": watchers,
+    "stalled": stalled_watcher,
 }
 
 

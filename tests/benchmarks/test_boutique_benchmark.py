@@ -79,6 +79,8 @@ def test_a_row_is_compared_by_medians_with_grpc_in_its_style_and_with_its_twin()
 def test_a_candidate_serves_every_page(name, capsys):
     if CANDIDATES[name].messages == "protobuf":
         pytest.importorskip("grpc_tools")
+    if CANDIDATES[name].library == "pygrpc-native":
+        pytest.importorskip("pygrpc_native")
     boutique.main([f"--only={name}", "--rounds=1", "--seconds=0.01"])
     [row] = [line for line in capsys.readouterr().out.splitlines() if line.startswith(f"| {CANDIDATES[name].title} |")]
     *figures, _idle = [float(cell.replace(",", "")) for cell in row.split("|")[2:-1]]

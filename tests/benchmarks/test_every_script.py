@@ -258,6 +258,11 @@ RUNS = {
         "connection descriptors <+> <+>",
         exit_codes=(0, 1),  # 1 means growth, and these few seconds are still the warm-up
     ),
+    "real_models": Run(
+        "calls/real_models.py --only model_validator --rounds=1",
+        "| model_validator |" + " <+> / <+> |" * 4,
+        modules=["fastapi", "uvloop", "httptools", "email_validator"],
+    ),
     "ways_in": Run(
         "calls/ways_in.py --rounds=1 --methods=2 --against=.",
         "| `rpcnet run` |" + " <+> ms (<+>) | <+> MiB (<+>) |" * 2,

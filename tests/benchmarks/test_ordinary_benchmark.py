@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from pathlib import Path
 from xml.etree import ElementTree as ET
@@ -44,6 +45,8 @@ def turn(name, count, cell=CELLS[0], clients=1):
 def test_a_candidate_answers_every_workload(name, tmp_path):
     if not all(map(ordinary.is_installed, CANDIDATES[name].needs)):
         pytest.skip("it needs the extra 'bench'")
+    if name == "nats" and shutil.which("nats-server") is None:
+        pytest.skip("it needs nats-server")
     ordinary.make_certificates(tmp_path, [ordinary.HOST])
     cells = [(workload, 2) for workload in WORKLOADS]
     turns = list(ordinary.Bench(tmp_path, seconds=0.01).turns(name, cells, 1))

@@ -13,6 +13,8 @@ ROLE: str = _SETTINGS["role"]
 """The name of a service, or ``frontend``."""
 IS_ASYNCIO: bool = _SETTINGS["style"] == "asyncio"
 """Whether the handlers and the frontend use asyncio, and not threads."""
+IS_NATIVE: bool = _SETTINGS.get("library") == "pygrpc-native"
+"""Whether gRPC has the server of pygrpc-native, which has no TLS."""
 DIRECTORY = Path(_SETTINGS["directory"])
 """The directory of the certificates and of the code that protoc has generated."""
 ADDRESSES: dict[str, str] = _SETTINGS["addresses"]

@@ -1,6 +1,7 @@
 """The shop with gRPC: generated code, mutual TLS, one lasting channel for each service, and propagated deadlines."""
 
 import functools
+import importlib
 import json
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -10,7 +11,7 @@ from typing import Any
 import grpc
 
 from peers.boutique.services import methods_of, without_loop
-from peers.boutique.settings import ADDRESSES, DIRECTORY, IS_ASYNCIO, ROLE, TIMEOUT
+from peers.boutique.settings import ADDRESSES, DIRECTORY, IS_ASYNCIO, IS_NATIVE, ROLE, TIMEOUT
 
 # isort: split
 import boutique_pb2_grpc as generated  # The settings have added its directory to the path.
@@ -28,7 +29,9 @@ def _read(name: str) -> bytes:
 def _stub(service: str) -> Any:
     api = grpc.aio if IS_ASYNCIO else grpc
     credentials = grpc.ssl_channel_credentials(_read("ca.pem"), _read("client.key"), _read("client.pem"))
-    channel = api.secure_channel(f"ipv4:{ADDRESSES[service]}", credentials, [("grpc.enable_http_proxy", 0)])
+    target = f"ipv4:{ADDRESSES[service]}"
+    options = [("grpc.enable_http_proxy", 0)]
+    channel = api.insecure_channel(target, options) if IS_NATIVE else api.secure_channel(target, credentials, options)
     return getattr(generated, f"{service}Stub")(channel)
 
 
@@ -55,6 +58,8 @@ def _handler(method: Any) -> object:
 def _listen(server: Any) -> int:
     servicer = SimpleNamespace(**{name: _handler(method) for name, method in methods_of(ROLE).items()})
     getattr(generated, f"add_{ROLE}Servicer_to_server")(servicer, server)
+    if IS_NATIVE:
+        return server.add_insecure_port(f"{HOST}:0")
     identity = (_read("server.key"), _read("server.pem"))
     credentials = grpc.ssl_server_credentials([identity], _read("ca.pem"), require_client_auth=True)
     return server.add_secure_port(f"{HOST}:0", credentials)
@@ -65,7 +70,7 @@ def _announce(port: int) -> None:
 
 
 async def _serve_in_asyncio() -> None:
-    server = grpc.aio.server()
+    server = (importlib.import_module("pygrpc_native.aio") if IS_NATIVE else grpc.aio).server()
     port = _listen(server)
     await server.start()
     _announce(port)
@@ -73,7 +78,7 @@ async def _serve_in_asyncio() -> None:
 
 
 def _serve_in_threads() -> None:
-    server = grpc.server(ThreadPoolExecutor(THREADS))
+    server = (importlib.import_module("pygrpc_native") if IS_NATIVE else grpc).server(ThreadPoolExecutor(THREADS))
     port = _listen(server)
     server.start()
     _announce(port)
