@@ -326,8 +326,8 @@ class ApplicationError(StatusError):
     than 10,000 values appears as ``<large list>``.
 
     A subclass may also define ``__init__``, like other exceptions: ``super().__init__(text)`` sets the message, and
-    parameters that are stored in attributes of the same name are fields. The caller's copy is made without running
-    ``__init__``.
+    parameters that are stored in attributes of the same name are fields. Such a parameter needs an annotation, unless
+    its value is a plain scalar, or a list or dict of those. The caller's copy is made without running ``__init__``.
     """
 
     status: ClassVar[Status] = Status.FAILED_PRECONDITION
@@ -455,12 +455,22 @@ def _stored_parameters(cls: type) -> dict[str, Any]:
     # The bytecode shows which attributes the function assigns.
     stored = [step.argval for step in dis.get_instructions(function) if step.opname == "STORE_ATTR"]
     known = {"message", *_RESERVED}.union(*map(own_annotations, cls.__mro__))
-    try:
-        hints = typing.get_type_hints(function)
-    except Exception:  # noqa: BLE001 - a name that only exists for type checkers, or that is defined later
-        hints = {}
     names = [name for name in signature_of(function).parameters if name in stored and name not in known]
-    return {name: hints.get(name, _Plain) for name in names}
+    written = own_annotations(function)
+    return {name: _evaluated(written[name], function) if name in written else _Plain for name in names}
+
+
+def _evaluated(annotation: Any, function: types.FunctionType) -> Any:
+    """Evaluate one annotation of a function, or return it as it is if that is not possible yet.
+
+    It may name a class that is defined later. Like the annotation of a declared field, it is then evaluated when a
+    service declares the error, which also reports a name that is still undefined.
+    """
+    holder = types.SimpleNamespace(__annotations__={"field": annotation}, __wrapped__=function)
+    try:
+        return typing.get_type_hints(holder)["field"]
+    except NameError, AttributeError, TypeError:
+        return annotation
 
 
 def _restore(cls: type[ApplicationError], args: tuple[object, ...], state: Mapping[str, object]) -> ApplicationError:

@@ -601,7 +601,11 @@ def _is_sent_anyway(cls: type, field: Field) -> bool:
     Such a field is sent if it counts in comparisons and has a precise annotation, with two exceptions. A reader without
     the field must be able to skip it, which it cannot do for a dict whose keys are not ``str`` or ``bytes``.
     And the field must not contain its own class, because an object that refers back to its owner would never end.
+
+    A field that the receiver could not compute is always sent.
     """
+    if field.must_arrive:
+        return True
     if not field.is_compared or field.annotation is None:
         return False
     if not is_basic(field.annotation):

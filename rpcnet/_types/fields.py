@@ -96,6 +96,11 @@ class Field(msgspec.Struct, frozen=True, eq=False):
     """Runs the field's attrs converter. It takes a value and the object, and returns the value to store."""
     validate: Callable[[Any, Any], object] | None = None
     """Runs the field's attrs validator. It takes the object and a value, and raises if the value is invalid."""
+    must_arrive: bool = False
+    """Whether the receiver could not compute this field, although the constructor does not take it.
+
+    That is the case in an ``ApplicationError`` with a custom ``__init__``, which does not run at the receiver.
+    """
     may_be_absent: bool = False
     """Whether an object may lack this field, as a typed dict may lack a key. An absent field is not sent."""
     declared: Any = None
@@ -266,6 +271,7 @@ def _resolve(cls: type) -> Mapping[str, Field]:
 
 
 def _attrs_fields(cls: Any, hints: Mapping[str, Any]) -> Iterable[Field]:
+    skips_init = issubclass(cls, ApplicationError) and cls.__init__ is not ApplicationError.__init__
     for attribute in attrs.fields(cls):
         yield Field(
             name=attribute.name,
@@ -275,6 +281,7 @@ def _attrs_fields(cls: Any, hints: Mapping[str, Any]) -> Iterable[Field]:
             is_compared=bool(attribute.eq),
             convert=_converter(attribute),
             validate=None if attribute.validator is None else _validator(attribute),
+            must_arrive=skips_init and not attribute.init and bool(attribute.eq) and attribute.name in hints,
         )
 
 

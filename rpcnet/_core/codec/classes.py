@@ -140,7 +140,7 @@ def _packer(
         for field, conversion in members
         if field.argument is not None and not field.delegate
     ]
-    derived = [(field.name, conversion.pack) for field, conversion in members if field.argument is None]  # init=False
+    derived = [(field, conversion.pack) for field, conversion in members if field.argument is None]  # init=False
     coerce = rebuilder.coerced if model.knows_unset else None  # Only pydantic's models can convert a wrong value.
 
     def pack(value: Any) -> dict[str, Any]:
@@ -166,11 +166,10 @@ def _packer(
                 except no_value_error:
                     raise Mismatch("is not set", f".{name}") from None
 
-        # The class computes the `derived` fields. If such a value is missing or does not match its annotation, it is
-        # not sent, and the receiver's class is left to set it.
-        for name, pack_field in derived:
-            with contextlib.suppress(Mismatch, AttributeError, KeyError):
-                packed[name] = pack_field(content[name] if has_content else getattr(value, name))
+        for field, pack_field in derived:
+            with contextlib.suppress(AttributeError, KeyError):  # The field has never been assigned.
+                inner = content[field.name] if has_content else getattr(value, field.name)
+                _pack_derived(field, inner, pack_field, packed)
         if extra is not None and EXTRA_KEY in content:
             packed[EXTRA_KEY] = _pack_extra(content[EXTRA_KEY], extra, model.fields)
 
@@ -182,6 +181,20 @@ def _packer(
         return packed
 
     return pack if extra is None else lambda value: _flattened(pack(value))
+
+
+def _pack_derived(field: Field, value: Any, pack: Pack, packed: dict[str, Any]) -> None:
+    """Add a field that the constructor does not take to ``packed``.
+
+    A value that does not match its annotation is left out if the receiver gets it anyway: because its class computes
+    the field, or because the value is the default.
+    """
+    try:
+        packed[field.name] = pack(value)
+    except Mismatch as mismatch:
+        if field.must_arrive and value is not field.default:
+            mismatch.problem += f"; annotate {field.name!r} with the type of the value that __init__ stores"
+            raise mismatch.inside(f".{field.name}") from None
 
 
 def _flattened(packed: dict[str, Any]) -> dict[str, Any]:

@@ -6,6 +6,9 @@ import copy
 import dataclasses
 import datetime as dt
 import pickle
+import sys
+import types
+from decimal import Decimal
 from typing import Any, ClassVar
 
 import attrs
@@ -352,6 +355,74 @@ def test_the_init_of_an_error_may_name_classes_that_only_type_checkers_know() ->
     cls = defined(DEFERRED, "Failed")
     read: Any = arrived(cls(7), codec_that_raises(cls))
     assert read.code == 7
+
+
+PAYMENTS = """
+class Declined(ApplicationError):
+    def __init__(self, amount: Decimal, account: Account | None = None, log: Logger | None = None) -> None:
+        self.amount = amount
+        self.account = account
+
+class Unknown(ApplicationError):
+    def __init__(self, log: Logger) -> None:
+        self.log = log
+
+@dataclasses.dataclass
+class Account:
+    name: str
+"""
+
+
+@pytest.mark.parametrize("future", ["", "from __future__ import annotations"])
+def test_each_annotation_of_an_init_is_resolved_by_itself(future: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    module: Any = types.ModuleType("payments")
+    vars(module).update(ApplicationError=ApplicationError, Decimal=Decimal, dataclasses=dataclasses)
+    monkeypatch.setitem(sys.modules, "payments", module)
+    exec(compile(future + PAYMENTS, "payments.py", "exec", dont_inherit=True), vars(module))
+    read: Any = arrived(module.Declined(Decimal("1.50"), module.Account("a")), codec_that_raises(module.Declined))
+    assert (read.amount, read.account) == (Decimal("1.50"), module.Account("a"))
+    with pytest.raises(ConfigError, match="raises Unknown: Unknown names 'Logger', which is not defined"):
+        codec_that_raises(module.Unknown)
+
+
+class Rejected(ApplicationError):
+    def __init__(self, details: dict[str, Any], lines: dict[int, str], code: int = None, amount=0):  # type: ignore[no-untyped-def, assignment]  # noqa: RUF013
+        self.details = details
+        self.lines = lines
+        self.code = code
+        self.amount = amount
+
+
+def test_all_parameters_that_an_init_stores_arrive() -> None:
+    read: Any = arrived(Rejected({"a": [1]}, {7: "b"}, amount=[1]), codec_that_raises(Rejected))
+    assert (read.details, read.lines, read.code, read.amount) == ({"a": [1]}, {7: "b"}, None, [1])
+
+
+@pytest.mark.parametrize("name", ["code", "amount"])
+def test_a_stored_parameter_that_cannot_be_sent_is_an_error(name: str) -> None:
+    wrong: Any = {name: Decimal(1)}
+    with pytest.raises(TypeError, match=rf"Rejected.{name}: expected .*, got Decimal.*; annotate '{name}' with"):
+        codec_that_raises(Rejected).encode_error(Rejected({}, {}, **wrong))
+
+
+def test_an_unsendable_parameter_beside_declared_fields_is_rejected_with_the_remedy() -> None:
+    class Stuck(ApplicationError):
+        tray: int
+
+        def __init__(self, tray: int, cause: Exception) -> None:
+            super().__init__(tray)
+            self.cause = cause
+
+    class Repaired(ApplicationError):
+        tray: int
+
+        def __init__(self, tray: int, cause: Exception) -> None:
+            super().__init__(tray)
+            self._cause = cause
+
+    with pytest.raises(ConfigError, match=r"field 'cause': Exception is not supported: .* store it as self._cause$"):
+        codec_that_raises(Stuck)
+    assert arrived(Repaired(3, OSError()), codec_that_raises(Repaired)) == Repaired(3, OSError())
 
 
 class Overflow(ApplicationError):
