@@ -73,7 +73,7 @@ MAX_INTEGER_BYTES = 1024
 CBOR_ERRORS = (cbor2.CBORError, ValueError, TypeError, ArithmeticError, RecursionError, MemoryError)
 """The exceptions that reading and writing raise. They mean invalid data, unless ``is_out_of_memory`` says otherwise."""
 
-_KNOWN_TAGS = (0, 1, 4, 5, 25, 28, 29, 30, 35, 36, 37, 100, 256, 258, 260, 261, 1004, 43000, 55799)
+_KNOWN_TAGS = (0, 1, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799)
 """The tags that cbor2 decodes by default, except the two for integers."""
 
 

@@ -21,6 +21,7 @@ from _contracts import (
     round_trip,
 )
 
+from rpcnet._core.codec.cbor import reader, reason
 from rpcnet._core.codec.method_codec import MAX_INTEGER_BYTES
 from rpcnet._types.flags import MAX_COMBINATIONS
 from rpcnet.errors import InvalidArgument, ResourceExhausted
@@ -84,6 +85,14 @@ def test_only_the_tags_of_integers_are_accepted_where_no_array_is_expected() -> 
                 continue
             read.append((tag, payload))
     assert read == [(2, b"\x41a"), (3, b"\x41a")]
+
+
+def test_cbor2_decodes_no_tag_itself_whatever_its_content() -> None:
+    read = reader(max_depth=8, other_keys=False)
+    for tag in {*range(300), 1004, 43000, 55799} - {2, 3}:
+        with pytest.raises(cbor2.CBORDecodeError) as caught:
+            read(cbor2.dumps(cbor2.CBORTag(tag, b"\x7f\0\0\1")))
+        assert "CBOR tags are not allowed" in reason(caught.value), tag
 
 
 def test_the_largest_integer_is_accepted() -> None:
