@@ -29,6 +29,7 @@ from typing import Any
 
 import msgspec
 
+from rpcnet._util.introspection import signature_of
 from rpcnet.errors import CallCancelled, ConfigError
 
 from .definitions import Kind, ServiceDefinition
@@ -77,7 +78,7 @@ def around_calls[F: Callable[[Any], _Block]](method: F) -> F:
         raise ConfigError(f"around_calls: {method!r} is not a method written with def")
     if inspect.iscoroutinefunction(inspect.unwrap(method)):
         raise ConfigError(f"{method.__qualname__}: an async def with @around_calls must yield once")
-    if len(inspect.signature(method).parameters) != 1:
+    if len(signature_of(method).parameters) != 1:
         raise ConfigError(f"{method.__qualname__}: a method with @around_calls takes only self")
     setattr(method, _MARK, True)
     return method

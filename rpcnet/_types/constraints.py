@@ -44,6 +44,7 @@ from typing import Annotated, Any
 
 import attrs
 
+from rpcnet._util.introspection import signature_of
 from rpcnet._util.late_regex import compile_later
 
 from .aliases import MAX_NESTING, QUALIFIERS, alias_value, is_alias
@@ -466,7 +467,7 @@ def _for_parsed_values(check: Any) -> Any:
 def _takes_info(function: Callable[..., Any]) -> bool:
     """Return whether a validator has a second required argument, for which pydantic passes its ``ValidationInfo``."""
     try:
-        parameters = list(inspect.signature(function).parameters.values())
+        parameters = list(signature_of(function).parameters.values())
     except TypeError, ValueError:  # some builtins have no signature
         return False
     kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)

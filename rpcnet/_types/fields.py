@@ -20,6 +20,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import annotationlib
 import collections
 import contextlib
 import dataclasses
@@ -253,15 +254,31 @@ _SUBSCRIPTING = threading.RLock()
 
 
 def type_hints(cls: type, *, include_extras: bool = False) -> dict[str, Any]:
-    """Return the resolved annotations of a class.
+    """Return the resolved annotations of a class. An annotation that is not needed for sending may be missing.
 
     Raises:
-        Unsupported: an annotation contains an undefined name.
+        Unsupported: the annotation of a field that may be sent contains an undefined name.
     """
-    try:
+    with contextlib.suppress(NameError, AttributeError, TypeError):
         return evaluate_hints(cls, include_extras=include_extras)
+    # Some annotation only works for type checkers. That is harmless if it belongs to a `ClassVar` or the like. So read
+    # all annotations in the format that leaves such parts unevaluated, and then evaluate only the needed ones.
+    hints = evaluate_hints(cls, include_extras=True, format=annotationlib.Format.FORWARDREF)
+    holder = types.SimpleNamespace(__annotations__={name: hints[name] for name in hints if _may_be_sent(cls, name)})
+    module_names = getattr(sys.modules.get(cls.__module__), "__dict__", {})
+    try:
+        return evaluate_hints(holder, module_names, include_extras=include_extras)
     except NameError as error:
         raise Unsupported(f"{cls.__name__} names {error.name!r}, which is not defined at module level") from None
+
+
+def _may_be_sent(cls: Any, name: str) -> bool:
+    """Return whether an annotated name is a field that the constructor takes, or that counts in comparisons."""
+    if attrs.has(cls):
+        return any(field.name == name and (field.init or field.eq) for field in attrs.fields(cls))
+    if dataclasses.is_dataclass(cls):
+        return any(field.name == name and (field.init or field.compare) for field in dataclasses.fields(cls))
+    return True
 
 
 def _resolve(cls: type) -> Mapping[str, Field]:
