@@ -563,6 +563,18 @@ def members_by_class(members: Collection[Any]) -> dict[type, Any]:
     return by_class | {origin: annotation for origin, annotation in bare if origins.count(origin) == 1}
 
 
+def nearest_member[T](by_class: Mapping[type, T], value: Any) -> T | None:
+    """Return the entry of a table like that of :func:`members_by_class` for a value whose own class is not listed.
+
+    A mapping without a listed base goes to the member that takes dicts. That member decides whether it accepts the
+    value, as it would outside a union.
+    """
+    if type(value) is bool:
+        return None  # A bool must not pass as its base class, int.
+    candidates = (*type(value).__mro__, dict) if isinstance(value, Mapping) else type(value).__mro__
+    return next((by_class[kind] for kind in candidates if kind in by_class), None)
+
+
 def _chooser(name: str, members: Mapping[Any, Conversion]) -> Callable[[Any], Any]:
     """Return a function that finds the union member to which a value belongs."""
     by_class = members_by_class(members)
@@ -571,10 +583,8 @@ def _chooser(name: str, members: Mapping[Any, Conversion]) -> Callable[[Any], An
         annotation = by_class.get(type(value))
         if annotation is not None:
             return annotation
-        if type(value) is not bool:  # A bool must not pass as its base class, int.
-            for base in type(value).__mro__:
-                if base in by_class:
-                    return by_class[base]
+        if (annotation := nearest_member(by_class, value)) is not None:
+            return annotation
         if (number := python_number(value)) is not value:  # A number of numpy counts as the equal builtin.
             return choose(number)
         raise Mismatch.of(name, value)

@@ -24,7 +24,7 @@ from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from rpcnet._types.annotations import describe, extra_of, fields_of, shared_types
+from rpcnet._types.annotations import describe, extra_of, fields_of, runtime_types, shared_types
 from rpcnet._types.forms import Form
 
 from .scalars import Conversion, Mismatch, Pack
@@ -65,12 +65,15 @@ def overlapping_pack(members: Mapping[Any, Conversion], tags: Mapping[Any, str],
         for kind, alike in shared_types(members).items()
     }
     unshared_types = [kind for kind in (describe(member).type for member in members) if kind not in choices]
+    member_classes = tuple(kind for member in members for kind in runtime_types(member))
 
     def pack(value: Any) -> Any:
         choice = choices.get(type(value))
         # The value may be of a subclass of a shared type. But if that subclass is a member itself, that member wins.
         if choice is None and type(value) not in unshared_types:
             choice = next((shared for kind, shared in choices.items() if isinstance(value, kind)), None)
+        if choice is None and isinstance(value, Mapping) and not isinstance(value, member_classes):
+            choice = choices.get(dict)  # A member such as `Mapping[str, int]` takes more than dicts.
         return by_type(value) if choice is None else choice.pack(value)
 
     return pack if choices else by_type

@@ -6,9 +6,11 @@ import dataclasses
 import re
 import sys
 import uuid
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import ChainMap, Counter, OrderedDict, defaultdict, deque
+from collections.abc import Mapping
 from fractions import Fraction
-from typing import Annotated, Any
+from types import MappingProxyType
+from typing import Annotated, Any, TypedDict
 
 import cbor2
 import pydantic
@@ -147,3 +149,18 @@ def test_the_constraints_of_untyped_keys_are_checked() -> None:
 def test_the_error_says_what_to_write_instead(annotation: Any, advice: str) -> None:
     with pytest.raises(ConfigError, match=advice):
         check_annotation(annotation, "here")
+
+
+class Options(TypedDict):
+    colour: str
+
+
+@pytest.mark.parametrize("other", [None, list[int], Rota, Options, Mapping[str, str]])
+@pytest.mark.parametrize("make", [MappingProxyType, ChainMap])
+def test_a_mapping_in_a_union_takes_what_it_takes_alone(other: Any, make: Any) -> None:
+    assert round_trip(Mapping[str, int] | other, make({"a": 1})) == {"a": 1}
+
+
+def test_a_dict_in_a_union_still_refuses_other_mappings() -> None:
+    with pytest.raises(InvalidArgument, match="expected dict, got ChainMap"):
+        codec(dict[str, int] | None).encode_arguments((ChainMap({"a": 1}),), {})
