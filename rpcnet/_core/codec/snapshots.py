@@ -10,15 +10,16 @@ existed. An ordinary deep copy would prevent that, but takes even longer than th
 
 The rules of this file:
 
-* The copy has the same classes as its original. No constructor or validator runs.
+* The copy has the same classes as its original, except that a mapping which is not a dict becomes a dict. No
+  constructor or validator runs, and no method that a subclass of a container has overridden.
 * A part that occurs several times has one copy, even if the value contains itself.
 * The first step blocks the event loop, and a node that is blocked for seconds is declared failed. So that step records
   at most ``MAX_PARTS`` objects and containers. Any further parts are shared with the original.
 * Only the fields that are sent are recorded. The second step reads the other attributes of an object.
 * The keys of dicts and the elements of sets are hashable, and count as immutable.
-* Some parts are shared with the original, because only code of the application could copy them: subclasses of
-  containers, and registered classes without a ``copy`` function. So is an object with a ``__del__``, whose finalizer
-  would run twice.
+* Some parts are shared with the original, because only code of the application could copy them: registered classes
+  without a ``copy`` function. So is an object with a ``__del__``, whose finalizer would run twice, and a container with
+  attributes of its own, which the codec refuses.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ import functools
 import inspect
 import operator
 import types
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, compress, islice, repeat
 from typing import Any
 
@@ -158,30 +159,51 @@ class Snapshot:
         if hasattr(kind, "__del__"):
             return ()
         if kind in CONTAINERS:
-            return self._record_containers(kind, parts)
+            return self._record_containers(kind, parts, kind.copy)
         if (layout := layout_of(kind)) is not None:
             objects = _Objects(layout, parts)
             self._objects.append(objects)
             return chain.from_iterable(objects.mutable.values())
         if kind is tuple or (issubclass(kind, tuple) and is_model(kind)):  # The latter is a named tuple.
-            if are_immutable(chain.from_iterable(parts)):
-                return ()
-            self._tuples.update(zip(map(id, parts), parts, strict=True))
-            return chain.from_iterable(parts)
+            return self._record_tuples(parts)
+        if issubclass(kind, (*CONTAINERS, tuple, Mapping)) and custom_type_of(parts[0]) is None:
+            return self._record_unusual_containers(kind, parts)
         if (copy_of := _copy_function(parts[0])) is not None:
             for part in parts:
                 with contextlib.suppress(Exception):  # The codec reports what is wrong with the part.
                     self._copies[id(part)] = copy_of(part)
         return ()
 
-    def _record_containers(self, kind: Any, containers: list[Any]) -> Iterable[Any]:
-        copies = list(map(kind.copy, containers))
+    def _record_tuples(self, tuples: list[Any]) -> Iterable[Any]:
+        if are_immutable(chain.from_iterable(tuples)):
+            return ()
+        self._tuples.update(zip(map(id, tuples), tuples, strict=True))
+        return chain.from_iterable(tuples)
+
+    def _record_unusual_containers(self, kind: Any, containers: list[Any]) -> Iterable[Any]:
+        """Record objects of a subclass of a standard container, or mappings that are not dicts."""
+        base = next((base for base in kind.__mro__ if base in CONTAINERS or base is tuple), None)
+        if base is None:
+            try:
+                return self._record_containers(dict, containers, dict)
+            except Exception:  # noqa: BLE001 - code of the application; the codec reports what is wrong
+                return ()
+        without_attributes = [container for container in containers if not object.__getstate__(container)]
+        if base is tuple:
+            # A class that is written in C, such as `time.struct_time`, can only be created by its own `__new__`.
+            has_builtin_new = kind.__new__ is not tuple.__new__ and inspect.isbuiltin(kind.__new__)
+            return () if has_builtin_new else self._record_tuples(without_attributes)
+        return self._record_containers(base, without_attributes, functools.partial(_copy_of_subclass, base))
+
+    def _record_containers(self, kind: Any, containers: list[Any], copy_of: Callable[[Any], Any]) -> Iterable[Any]:
+        """Record some containers. ``copy_of`` returns a shallow copy, which is an instance of the standard ``kind``."""
+        copies = list(map(copy_of, containers))
         self._copies.update(zip(map(id, containers), copies, strict=True))
         if kind is set:
             return ()
 
         def elements() -> Iterator[Any]:
-            return chain.from_iterable(map(dict.values, copies) if issubclass(kind, dict) else copies)
+            return chain.from_iterable(map(dict.values if issubclass(kind, dict) else kind.__iter__, copies))
 
         if are_immutable(elements()):
             return ()
@@ -218,18 +240,37 @@ class Snapshot:
         self._copies[id(original)] = tuple.__new__(type(original), self._copies_of(original))
 
     def _fill_container(self, container: Any) -> None:
+        # The container's own methods may do something else: the `update` of a `Counter` adds to the old values.
         if isinstance(container, dict):
-            # The container's own `update` may do something else: that of a `Counter` adds to the old values.
-            dict.update(container, zip(list(container), self._copies_of(container.values()), strict=True))
+            keys = list(dict.keys(container))
+            dict.update(container, zip(keys, self._copies_of(dict.values(container)), strict=True))
         else:
-            elements = self._copies_of(container)
-            container.clear()
-            container.extend(elements)
+            base: Any = list if isinstance(container, list) else collections.deque
+            elements = self._copies_of(list(base.__iter__(container)))
+            base.clear(container)
+            base.extend(container, elements)
 
 
 def copy_now(value: Any) -> Any:
     """Return a copy of a bulky value, for code in the event loop that cannot wait for a thread."""
     return Snapshot(value, MAX_PARTS_IN_LOOP).copy()
+
+
+def _copy_of_subclass(base: Any, container: Any) -> Any:
+    """Return a shallow copy of an object whose class derives from ``base``, using only the methods of ``base``."""
+    clone = base.__new__(type(container))
+    if base is collections.OrderedDict:
+        for key in base.__iter__(container):
+            base.__setitem__(clone, key, dict.__getitem__(container, key))
+    elif base is collections.defaultdict:
+        base.__init__(clone, container.default_factory, dict.items(container))
+    elif base is collections.deque:
+        base.__init__(clone, base.__iter__(container), container.maxlen)
+    elif issubclass(base, dict):
+        dict.update(clone, dict.items(container))
+    else:
+        base.__init__(clone, base.__iter__(container))
+    return clone
 
 
 def _mutable_by_class(values: list[Any]) -> dict[type, list[Any]]:

@@ -4,6 +4,8 @@ import collections
 import copy
 import dataclasses
 import operator
+import time
+import types
 from typing import Any, NamedTuple
 
 import attrs
@@ -153,3 +155,67 @@ def test_fields_and_other_slots_that_are_not_set_stay_so() -> None:
     first, second = Snapshot([full, bare]).copy()
     assert (first.content, first.cache) == ([1], "kept")
     assert (second is bare, hasattr(second, "content"), hasattr(second, "cache")) == (False, False, False)
+
+
+def forbidden(*_: object) -> None:
+    raise AssertionError("code of the subclass has run")
+
+
+@pytest.mark.parametrize(
+    "standard",
+    [
+        [[1]],
+        ([1],),
+        {1},
+        {"key": [1]},
+        collections.deque([[1]], maxlen=5),
+        collections.OrderedDict(b=[1], a=[2]),
+        collections.defaultdict(list, key=[1]),
+        collections.Counter(key=1),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_a_subclass_of_a_container_is_recorded_without_running_its_code(standard: Any) -> None:
+    base = type(standard)
+    subclass: Any = type("Own", (base,), {})
+    content = copy.deepcopy(standard)
+    if base is collections.deque:
+        value = subclass(content, 5)
+    else:
+        value = subclass(list, content) if base is collections.defaultdict else subclass(content)
+    expected = repr(value)
+    overridden = ("__init__", "__copy__", "copy", "__setitem__", "update", "extend", "append", "clear")
+    for name in overridden:
+        setattr(subclass, name, forbidden)
+    snapshot = Snapshot(value)
+    for inner in value.values() if isinstance(value, dict) else value:
+        if isinstance(inner, list):
+            inner.clear()
+    if base is not tuple:
+        base.clear(value)
+    clone = snapshot.copy()
+    for name in overridden:
+        delattr(subclass, name)
+    assert (type(clone), repr(clone)) == (subclass, expected)
+
+
+@pytest.mark.parametrize("make", [types.MappingProxyType, collections.ChainMap, collections.UserDict])
+def test_a_mapping_that_is_not_a_dict_is_recorded_as_a_dict(make: Any) -> None:
+    content = {"key": [1]}
+    snapshot = Snapshot(make(content))
+    content["key"].clear()
+    content.clear()
+    assert snapshot.copy() == {"key": [1]}
+
+
+def test_containers_that_cannot_be_copied_are_left_to_the_codec() -> None:
+    class Labelled(list[int]):
+        pass
+
+    class Closed(collections.UserDict[str, int]):
+        __iter__ = forbidden
+
+    labelled = Labelled([1])
+    labelled.label = "would be lost"
+    value = [labelled, Closed(), time.gmtime(0)]
+    assert all(map(operator.is_, Snapshot(value).copy(), value))
