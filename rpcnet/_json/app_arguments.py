@@ -66,10 +66,23 @@ def converted_arguments(spec: str, found: Any, arguments: Arguments) -> Argument
     # `Hidden` wrappers, and `reveal()` is repeated instead of assigning its result.
     converted = Hidden(dict(arguments.reveal()))
     for name in arguments.reveal():
-        parameter = parameter_for(spec, found, name)
-        if isinstance(arguments.reveal()[name], ArgumentText):
-            converted.reveal()[name] = _argument(spec, found, name, parameter, str(arguments.reveal()[name]))
+        try:
+            parameter = parameter_for(spec, found, name)
+            if isinstance(arguments.reveal()[name], ArgumentText):
+                converted.reveal()[name] = _argument(spec, found, name, parameter, str(arguments.reveal()[name]))
+        except ApplicationConfigError as error:
+            raise ApplicationConfigError(_with_place(str(error), arguments.reveal()[name])) from None
     return converted
+
+
+def _with_place(problem: str, value: object) -> str:
+    """Add the file and the line to the message about a value from a settings file."""
+    if not isinstance(value, ArgumentText) or not value.place:
+        return problem
+    has_needless_quotes = value.startswith('"') and problem.endswith(
+        ("expected int", "expected float", "expected bool")
+    )
+    return f"{value.place}{problem}, got text in quotes" if has_needless_quotes else f"{value.place}{problem}"
 
 
 def _argument(spec: str, factory: Any, name: str, parameter: inspect.Parameter, text: str) -> object:

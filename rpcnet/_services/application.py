@@ -88,10 +88,11 @@ class ApplicationFailure(Exception):
     """User code raised an exception while it was imported or called; the message is its traceback."""
 
 
-class ArgumentText(str):
+class ArgumentText(str):  # noqa: SLOT000 - it has an attribute
     """An argument from the command line or a settings file, which is converted by its parameter's annotation."""
 
-    __slots__ = ()
+    place: str = ""
+    """The start of error messages for a value from a file, such as ``"node.toml: line 3: "``."""
 
 
 def split_name(spec: str) -> tuple[str, str]:

@@ -9,7 +9,13 @@ import re
 
 def decode_text(data: bytes, *, errors: str = "strict") -> str:
     """Decode a file in UTF-8, UTF-16 or UTF-32, with a line feed for each line break, or raise ``ValueError``."""
-    return io.TextIOWrapper(io.BytesIO(data), json.detect_encoding(data), errors).read()
+    encoding = json.detect_encoding(data)
+    try:
+        return io.TextIOWrapper(io.BytesIO(data), encoding, errors).read()
+    except UnicodeDecodeError as error:
+        # The message shows no content, because the file may have passwords.
+        line = error.object[: error.start].decode(error.encoding, "replace").count("\n") + 1
+        raise ValueError(f"line {line}: is not valid {error.encoding.upper()}; save the file as UTF-8") from None
 
 
 def unquoted(text: str) -> str:

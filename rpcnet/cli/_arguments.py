@@ -40,9 +40,9 @@ class ArgumentSource:
         """The arguments as they were at the start."""
 
     def _read(self) -> Arguments:
-        texts = arguments_in(self._file) | pairs("the argument", self._words)
         # `ArgumentText` marks a value that is still text. It is converted later, by the application's annotations.
-        return Hidden({name: ArgumentText(text) for name, text in texts.items()})
+        given = {name: ArgumentText(text) for name, text in pairs("the argument", self._words).items()}
+        return Hidden(arguments_in(self._file) | given)
 
     def reload(self, pools: Sequence[rpcnet.ProcessPool], *, passes_arguments: bool) -> None:
         """Read the file again, warn of the changes that need a restart, and replace the worker processes.

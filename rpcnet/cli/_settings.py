@@ -46,6 +46,7 @@ import rpcnet
 from rpcnet._net.addresses import check_setting
 from rpcnet._net.seeds.seeds import check_seed
 from rpcnet._net.variables import OF_ACCESS
+from rpcnet._services.application import ArgumentText
 from rpcnet._util.hidden import HiddenText
 from rpcnet._util.text import decode_text
 
@@ -68,6 +69,8 @@ _OF_REQUESTS = ("access_log", "prefer_zone", "tracebacks", *_LISTS)
 """The options that affect how calls are made and served."""
 _OF_RUN = ("store", "workers", "kill_after", "max_calls", "max_calls_jitter", "max_memory", *_OF_REQUESTS)
 """The options that only ``rpcnet run`` has."""
+_COUNTS = ("workers", "max_calls", "max_calls_jitter")
+"""The options that take a whole number."""
 _KNOWN = (*_OPTIONS, *_OF_RUN, "seeds", "tags", "arguments", *_OF_NODES, *_PARTS)
 """Every name that may occur at the top level of a file."""
 
@@ -108,7 +111,7 @@ def configured(config: rpcnet.NodeConfig, path: Path | None) -> rpcnet.NodeConfi
     return config if path is None else _File(path).configured(config)
 
 
-def arguments_in(path: Path | None) -> dict[str, str]:
+def arguments_in(path: Path | None) -> dict[str, ArgumentText]:
     """Return the application's arguments from a file, if there is one. Each value is a text, as on the command line.
 
     Raises:
@@ -166,6 +169,16 @@ def _normalized(name: str) -> str:
     return name.strip().lower().replace("-", "_")
 
 
+def _as_int_if_whole(value: Any) -> Any:
+    """Return a whole number as an ``int``. To TOML, ``1e6`` and ``4.0`` are floats."""
+    return int(value) if isinstance(value, float) and value.is_integer() else value
+
+
+def _with_ints(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a table in which each whole number is an ``int``, which all settings that take a number accept."""
+    return {name: _as_int_if_whole(value) for name, value in table.items()}
+
+
 def _as_json(value: Any) -> Any:
     """Convert a TOML value that ``json`` cannot serialize: a ``Decimal``, a date or a time."""
     return float(value) if isinstance(value, Decimal) else value.isoformat()
@@ -209,7 +222,8 @@ class _File:
             if not isinstance(self.settings[name], str):
                 self._refuse('store must be text in quotes, as in store = "state.db"', name)
             return self.settings[name]
-        value = str(self._single(self.settings[name], name))
+        single = self._single(self.settings[name], name)
+        value = str(_as_int_if_whole(single) if name in _COUNTS else single)
         option = next((parameter for parameter in context.command.params if parameter.name == name), None)
         if name in _ADDRESSES:
             check_setting(f"{self._path}: {self._line(name)}{name}", value, is_dialled=_ADDRESSES[name])
@@ -265,7 +279,7 @@ class _File:
         bare_key = r"(?m)^[ \t]*([\w-]+)[ \t]*[=.]"  # The first word of a line, before `=` or a dot.
         return re.findall(bare_key, "".join(sections))
 
-    def arguments(self) -> dict[str, str]:
+    def arguments(self) -> dict[str, ArgumentText]:
         """Return the application's arguments, each value as JSON text."""
         if "arguments" not in self.settings:
             return {}
@@ -273,10 +287,12 @@ class _File:
         # Parse the file again with exact numbers, because the application may want a Decimal. `_checked_names` is only
         # needed to find a table that is spelled differently, such as `[Arguments]`.
         table = self._checked_names(self._parse(self._text, parse_float=Decimal), _KNOWN)["arguments"]
-        return {
-            name: str(value) if isinstance(value, Decimal) else json.dumps(value, default=_as_json)
-            for name, value in table.items()
-        }
+        arguments = {}
+        for name, value in table.items():
+            text = ArgumentText(str(value) if isinstance(value, Decimal) else json.dumps(value, default=_as_json))
+            text.place = f"{self._path}: {self._line('arguments', name)}"
+            arguments[name] = text
+        return arguments
 
     def seeds(self) -> list[str]:
         """Check the seeds, and return them."""
@@ -344,7 +360,7 @@ class _File:
     def _changed[C: attrs.AttrsInstance](self, old: C, changes: Mapping[str, Any], *origin: str) -> C:
         """Return a config, or a part of one, with changes. An error gets the line of the setting that it names."""
         try:
-            return attrs.evolve(old, **changes)  # type: ignore[misc]  # every part is an attrs class
+            return attrs.evolve(old, **_with_ints(changes))  # type: ignore[misc]  # every part is an attrs class
         except rpcnet.ConfigError as error:
             # The message begins with the class and the field, as in "GossipConfig.max_members".
             if field := re.match(r"\w+\.(\w+)", str(error)):
@@ -367,7 +383,7 @@ class _File:
         if not is_known or not isinstance(settings, dict):
             self._refuse(f"strategy = {value!r}: must be none, {', '.join(_STRATEGIES)}", "partition", "strategy")
         try:
-            strategy: rpcnet.QuorumStrategy = _STRATEGIES[name](**settings)
+            strategy: rpcnet.QuorumStrategy = _STRATEGIES[name](**_with_ints(settings))
         except (TypeError, rpcnet.ConfigError) as error:
             # The arguments may be in a subtable such as `[partition.strategy.StaticQuorum]`. So report the line that
             # has the strategy's name, instead of the line that has the word "strategy".

@@ -260,6 +260,19 @@ def test_an_error_shows_no_value(started, line, end):
     assert "86753090" not in message
 
 
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ('keep = "1500"', "Chat: keep: expected int, got text in quotes"),
+        ("keep = 1.5", "Chat: keep: expected int"),
+        ("kep = 1", "Chat: has no parameter 'kep'"),
+    ],
+)
+def test_an_error_in_an_argument_from_a_file_names_the_file_and_the_line(started, tmp_path, line, message):
+    shown = started("Chat", settings=f"[arguments]\nfolder = 'a'\n{line}")
+    assert shown.startswith(f"rpcnet: {tmp_path / 'node.toml'}: line 3: {__name__}:{message}")
+
+
 def test_an_agent_rejects_the_settings_of_an_application(tmp_path):
     (tmp_path / "node.toml").write_text("name = 'a'\n[arguments]\nkeep = 1\n", "utf-8")
     result = CliRunner().invoke(app, ["agent", "--config", str(tmp_path / "node.toml")])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
+import click
 import pytest
 from click.testing import CliRunner
 
@@ -13,7 +14,7 @@ from rpcnet._net import variables
 from rpcnet.cli._node_options import NodeOptions, running_node
 from rpcnet.cli._options import split_seeds, split_tags, tidy_environment
 from rpcnet.cli._parameters import argument, command
-from rpcnet.cli._settings import configured, keys_in
+from rpcnet.cli._settings import configured, keys_in, read_file
 from rpcnet.cli.app import app
 
 pytestmark = pytest.mark.quick
@@ -58,6 +59,28 @@ def told(path: Path | None, *arguments: str) -> tuple[NodeOptions, rpcnet.NodeCo
     return learnt[0]
 
 
+@pytest.mark.parametrize("number", ["1e3", "1000.0", "1_000", "0x3E8", "+1E+3"])
+def test_a_whole_number_may_have_any_form_of_toml(tmp_path: Path, number: str) -> None:
+    path = tmp_path / "node.toml"
+    path.write_text(f"[rpc]\nmax_threads = {number}\n[partition.strategy.StaticQuorum]\nn = {number}")
+    config = configured(rpcnet.NodeConfig(), path)
+    assert (repr(config.rpc.max_threads), config.partition.strategy) == ("1000", rpcnet.StaticQuorum(1000))
+
+    counts = {"workers": "2e0", "max_calls": number, "max_calls_jitter": number, "cluster": "2.0"}
+    path.write_text("\n".join(f"{name} = {value}" for name, value in counts.items()))
+    context = click.Context(app.get_command(click.Context(app), "run"))
+    read_file(context, context.command.params[0], path)
+    assert [context.default_map[name] for name in counts] == ["2", "1000", "1000", "2.0"]
+
+
+@pytest.mark.parametrize("start", [b"", b"\xef\xbb\xbf"])
+def test_a_file_in_a_legacy_encoding_is_refused_with_the_line_and_the_remedy(tmp_path: Path, start: bytes) -> None:
+    path = tmp_path / "node.toml"
+    path.write_bytes(start + "name = 'till'\r\n# café\r\n".encode("cp1252"))
+    with pytest.raises(rpcnet.ConfigError, match=r"node.toml: line 2: is not valid UTF-8; save the file as UTF-8$"):
+        keys_in(path)
+
+
 def test_options_and_environment_override_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "node.toml"
     path.write_text(FILE)
@@ -97,6 +120,7 @@ def test_options_and_environment_override_a_file(tmp_path: Path, monkeypatch: py
         ('[partition]\nstrategy = ["KeepMajority"]', "line 2: strategy = "),
         ("[partition]\nstrategy = {KeepMajority = {}, KeepOldest = {}}", "line 2: strategy = "),
         ("[partition.strategy.StaticQuorum]\nm = 3", "strategy StaticQuorum: "),
+        ("[rpc]\nmax_threads = 2.5", "line 2: RpcConfig.max_threads = 2.5: must be a whole number"),
         ("join_timeout = -1", "NodeConfig.join_timeout = -1: must be"),
     ],
 )

@@ -28,7 +28,7 @@ def test_lines_may_end_with_a_carriage_return() -> None:
 
 
 def test_a_file_in_a_code_page_is_refused() -> None:
-    with pytest.raises(ValueError, match="'utf-8' codec can't decode byte 0xfc"):
+    with pytest.raises(ValueError, match="line 1: is not valid UTF-8; save the file as UTF-8"):
         decode_text(TEXT.encode("latin-1"))
 
 
