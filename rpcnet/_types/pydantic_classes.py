@@ -515,7 +515,14 @@ def _encoder(annotation: Any) -> Adapter | None:
             return functools.partial(_encoded, str, mark.encode_str)
         if isinstance(mark, pydantic.EncodedBytes):
             return functools.partial(_encoded, bytes, mark.encode)
+        is_parser = isinstance(mark, (pydantic.BeforeValidator, pydantic.PlainValidator))
+        if is_parser and mark.func in (bytes.fromhex, bytearray.fromhex):
+            return _as_hex
     return None
+
+
+def _as_hex(value: Any) -> Any:
+    return value.hex() if isinstance(value, (bytes, bytearray)) else value
 
 
 def _encoded(kind: type, encode: Adapter, value: Any) -> Any:

@@ -731,3 +731,13 @@ def test_a_class_that_forbids_unknown_fields_refuses_a_new_field(cls: Any) -> No
     assert received(list[cls], [{"cents": 5}]) == [cls(cents=5)]
     with pytest.raises(InvalidArgument, match=r"\[0\]\.dry_run: Strict\w+ forbids unknown fields"):
         received(list[cls], [{"cents": 5, "dry_run": True}])
+
+
+@pytest.mark.parametrize("validator", [pydantic.BeforeValidator, pydantic.PlainValidator])
+@pytest.mark.parametrize("data", [b"\xca\xfe", b"cafe"])
+def test_fromhex_does_not_decode_the_bytes_of_a_field_again(validator: Any, data: bytes) -> None:
+    hexadecimal: Any = Annotated[bytes, validator(bytes.fromhex)]
+    fields: Any = {"digest": (hexadecimal, ...), "others": (list[hexadecimal | None], ...)}
+    cls = pydantic.create_model("Signed", **fields)
+    arrived = round_trip(cls, cls(digest=data.hex(), others=[data.hex(), None]))
+    assert (arrived.digest, arrived.others) == (data, [data, None])
