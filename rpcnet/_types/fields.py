@@ -154,6 +154,19 @@ class Model(msgspec.Struct, frozen=True, eq=False):
     """The annotation of the extra fields; None if there are none. Otherwise ``content`` may add ``EXTRA_KEY``."""
 
 
+def is_sentinel(value: Any) -> bool:
+    """Return whether a value is a sentinel of PEP 661, from Python 3.15 or from ``typing_extensions``."""
+    kind = type(value)
+    return kind.__name__ in ("sentinel", "Sentinel") and kind.__module__ in ("builtins", "typing_extensions")
+
+
+def without_sentinels(annotation: Any) -> Any:
+    """Return a union without its sentinels, which are never sent: ``str | MISSING`` becomes ``str``."""
+    members = typing.get_args(annotation) if typing.get_origin(annotation) is typing.Union else ()
+    others = tuple([member for member in members if not is_sentinel(member)])
+    return typing.Union[others] if 0 < len(others) < len(members) else annotation  # noqa: UP007 - computed
+
+
 def is_default(value: Any, default: Any) -> bool:
     """Return whether a value is so similar to a default that the default can take its place, so it can be left out.
 
@@ -259,6 +272,13 @@ def type_hints(cls: type, *, include_extras: bool = False) -> dict[str, Any]:
     Raises:
         Unsupported: the annotation of a field that may be sent contains an undefined name.
     """
+    hints = _needed_hints(cls, include_extras=include_extras)
+    if is_pydantic_dataclass(cls):
+        return hints  # pydantic converts the fields whose unions have sentinels.
+    return {name: without_sentinels(hint) for name, hint in hints.items()}
+
+
+def _needed_hints(cls: type, *, include_extras: bool) -> dict[str, Any]:
     with contextlib.suppress(NameError, AttributeError, TypeError):
         return evaluate_hints(cls, include_extras=include_extras)
     # Some annotation only works for type checkers. That is harmless if it belongs to a `ClassVar` or the like. So read

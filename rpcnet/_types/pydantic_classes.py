@@ -49,7 +49,7 @@ from rpcnet._util.introspection import own_annotations
 
 from .adapters import Adapter, field_adapters
 from .core_schemas import CoreSchema, class_parts, gets_input, has_iterators, is_foreign_validator
-from .fields import EXTRA_KEY, UNSET_KEY, Field, Model, Unsupported, empty_object, is_default
+from .fields import EXTRA_KEY, UNSET_KEY, Field, Model, Unsupported, empty_object, is_default, is_sentinel
 from .input_keys import InputKeys, copied_data, has_ambiguous_keys, input_keys
 from .iterables import with_limited_lists, with_lists
 from .pydantic_kinds import alias_keys, aliases_of, has_validator, reject_repeated
@@ -216,6 +216,8 @@ class _Models:
         self.fields = {name: _field(name, info, is_root=self._is_root) for name, info in infos.items()}
         self._optional = frozenset(name for name, field in self.fields.items() if field.is_optional)
         """The fields that have a default or a default factory."""
+        self._with_sentinel = frozenset(name for name, field in self.fields.items() if is_sentinel(field.default))
+        """The fields whose default is a sentinel, such as pydantic's ``MISSING``."""
         self._empty = {name: info.default_factory for name, info in infos.items() if info.default_factory in _EMPTY}
         """The fields whose default is an empty container. Other factories may count or read a clock, so rpcnet does
         not call them to find out their result."""
@@ -267,6 +269,8 @@ class _Models:
         unset = []
         for name, field in self.fields.items():
             if name in stored:
+                if name in self._with_sentinel and stored[name] is field.default:
+                    continue  # The sentinel says that the field is left out, even if it was set explicitly.
                 if name in set_names or name not in self._optional:
                     values[name] = stored[name]
                 # The test with `is` only saves a call. If the field has a factory, `field.default` is an

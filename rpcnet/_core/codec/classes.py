@@ -13,6 +13,8 @@ The rules of this file:
 * The sender rejects objects of subclasses, because their additional fields would be lost.
 * Unknown fields are ignored, and fields with defaults may be missing, so classes can grow while old and new nodes talk.
   Only a class that forbids unknown fields refuses them.
+* A field is left out if its value is its default, and does not match its annotation. That is how a *sentinel* arrives,
+  as in ``title: str | None = UNCHANGED``.
 * A pydantic model remembers which fields were set. If it sends fields that were never set, it lists their names under
   one more key, ``UNSET_KEY``, so that the receiver can mark them as unset again.
 * An *open* class accepts *extra* fields, which it does not declare. They are sent after the declared fields, and the
@@ -158,6 +160,8 @@ def _packer(
                     inner = content[name] if has_content else getattr(value, name)
                     packed[name] = inner if type(inner) in exact else pack_field(inner)
                 except Mismatch as mismatch:
+                    if inner is model.fields[name].default:
+                        continue  # It is a sentinel such as `UNCHANGED`, and the receiver's class has its own.
                     # `_repack` lets pydantic convert the value to the field's type, and stores it in `packed`. The
                     # mismatch stands in three cases: the class is not a pydantic model, the error is in a field of an
                     # inner object (its path has a dot), or the conversion fails.

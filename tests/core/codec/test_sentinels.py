@@ -1,0 +1,53 @@
+"""A sentinel that is the default of a field or a parameter is left out, so the receiver gets its own."""
+
+import dataclasses
+from typing import Annotated, Any
+
+import attrs
+import cbor2
+import pydantic
+import pytest
+from _contracts import NATIVE, codec
+from pydantic_core import MISSING
+
+from rpcnet.errors import InvalidArgument
+
+UNCHANGED: Any = object()
+
+
+class Model(pydantic.BaseModel):
+    title: str | MISSING = MISSING
+    pages: int = 0
+
+
+@dataclasses.dataclass
+class Plain:
+    title: str | None = UNCHANGED
+    pages: int = 0
+
+
+@attrs.frozen
+class Named:
+    title: Annotated[str, pydantic.Field(min_length=1)] | MISSING = MISSING
+    pages: int = 0
+
+
+@pytest.mark.parametrize("engine", [None, NATIVE])
+@pytest.mark.parametrize("cls", [Model, Plain, Named])
+def test_a_field_that_has_its_sentinel_is_left_out(cls: Any, engine: Any) -> None:
+    one = codec(result=cls, engine=engine)
+    sentinel = cls().title
+    body = one.encode_result(cls(title=sentinel, pages=7))
+    assert cbor2.loads(body) == {"pages": 7}
+    assert one.decode_result(body).title is sentinel
+    assert one.decode_result(one.encode_result(cls(title="a"))) == cls(title="a")
+
+
+def test_another_sentinel_than_the_default_is_refused() -> None:
+    with pytest.raises(InvalidArgument, match=r"p0\.title: expected str \| None, got object"):
+        codec(Plain).encode_arguments((Plain(title=object()),), {})
+
+
+def test_a_union_with_a_sentinel_keeps_its_constraints() -> None:
+    with pytest.raises(InvalidArgument, match="at least 1 character"):
+        codec(Named).decode_arguments(cbor2.dumps([{"title": ""}]))
