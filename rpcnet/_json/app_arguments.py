@@ -30,6 +30,7 @@ from rpcnet._core.codec.method_codec import compile_method
 from rpcnet._core.schemas.contracts import described_service
 from rpcnet._core.schemas.schema import describe_method, read_description
 from rpcnet._services.application import ApplicationConfigError, Arguments, ArgumentText, parameter_for
+from rpcnet._types.frozen_dicts import DICTS
 from rpcnet._util.hidden import Hidden, hides_variables
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, StatusError
@@ -41,7 +42,18 @@ from .values import Values
 
 log = logging.getLogger("rpcnet.node")
 
-_TYPES_OF_DEFAULTS = (bool, str, list, dict, Decimal, Path, dt.datetime, dt.date, dt.time, dt.timedelta)
+_TYPES_OF_DEFAULTS: tuple[type, ...] = (
+    bool,
+    str,
+    list,
+    *DICTS,
+    Decimal,
+    Path,
+    dt.datetime,
+    dt.date,
+    dt.time,
+    dt.timedelta,
+)
 """The types of defaults that count as an annotation, subclasses first."""
 _BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 _LOSES_ZERO = re.compile(r"\d+\.\d+0")

@@ -10,10 +10,11 @@ import attrs
 
 from rpcnet._types.annotations import describe, union_members
 from rpcnet._types.forms import Form
+from rpcnet._types.frozen_dicts import FrozenDict
 
 from .keys import key_text
 
-_MUTABLE_FORMS = (Form.LIST, Form.DICT, Form.BUFFER, Form.ARRAY)
+_MUTABLE_FORMS = (Form.LIST, Form.BUFFER, Form.ARRAY)
 
 
 def key_reader(annotation: Any) -> Callable[[str], Any] | None:
@@ -48,8 +49,8 @@ def can_change_in_place(annotation: Any) -> bool:
     cls = described.type
     if described.form is Form.UNION:
         return all(map(can_change_in_place, union_members(cls)))
-    if described.form is Form.SET:
-        return cls is not frozenset
+    if described.form in (Form.SET, Form.DICT):
+        return cls not in (frozenset, FrozenDict)
     if described.form in (Form.CLASS, Form.CUSTOM):
         return not _is_frozen(cls)
     return described.form in _MUTABLE_FORMS
@@ -57,7 +58,7 @@ def can_change_in_place(annotation: Any) -> bool:
 
 def _is_frozen(cls: Any) -> bool:
     return bool(
-        issubclass(cls, (tuple, str, bytes, int, float, frozenset))
+        issubclass(cls, (tuple, str, bytes, int, float, frozenset, FrozenDict))
         or (attrs.has(cls) and attrs.inspect(cls).is_frozen)
         or getattr(getattr(cls, "__dataclass_params__", None), "frozen", False)
         or getattr(getattr(cls, "__struct_config__", None), "frozen", False)  # msgspec

@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from types import UnionType
 from typing import Any
 
+from .frozen_dicts import DICTS, FrozenDict
+
 Adapter = Callable[[Any], Any]
 """Converts the value of a field. It returns a value that needs no conversion as it is."""
 
@@ -69,8 +71,10 @@ def _adapt_elements(adapters: Sequence[Adapter], value: Any) -> Any:
     """Return a container of the same class with adapted elements, given one adapter for each of its type arguments."""
     if isinstance(value, collections.Counter):
         return collections.Counter({adapters[0](key): count for key, count in value.items()})
-    if isinstance(value, dict):
+    if isinstance(value, DICTS):
         adapted = {adapters[0](key): adapters[-1](inner) for key, inner in value.items()}
+        if isinstance(value, FrozenDict):
+            return FrozenDict(adapted)
         if isinstance(value, collections.defaultdict):
             return collections.defaultdict(value.default_factory, adapted)
         return collections.OrderedDict(adapted) if isinstance(value, collections.OrderedDict) else adapted

@@ -65,6 +65,7 @@ from .delegation import (
 from .field_hints import constrained_fields, written_hints
 from .fields import Field, Unsupported, read_fields
 from .forms import Form
+from .frozen_dicts import FrozenDict
 from .levels import (
     PLAIN_TYPES,
     STREAM_IS_NO_VALUE,
@@ -210,7 +211,7 @@ def _describe_union(annotation: Any) -> Annotation:
     if Any in flat:
         return Annotation(Form.ANY, Any)
     for runtime, (first, second, *_) in shared_types(flat).items():
-        if runtime not in (dict, list, tuple):
+        if runtime not in (dict, FrozenDict, list, tuple):
             raise Unsupported(f"{show(first)} and {show(second)} cannot be distinguished: both are {runtime.__name__}")
     tags = union_tags(flat)
     if len(set(tags.values())) < len(tags):
@@ -752,7 +753,8 @@ def _check_hashable(where: str, element: Any, above: tuple[Annotation, ...]) -> 
         described = describe(element)
     except Unsupported:
         return  # The walk reaches the element next, and reports the reason.
-    if described.form in (Form.TUPLE, Form.RUN, Form.UNION):  # A *run* is a tuple of any length.
+    # A *run* is a tuple of any length.
+    if described.form in (Form.TUPLE, Form.RUN, Form.UNION) or described.type is FrozenDict:
         if described in above:
             return  # It is an alias that contains itself.
         for argument in described.arguments:

@@ -49,6 +49,7 @@ from rpcnet._util.late_regex import compile_later
 
 from .aliases import MAX_NESTING, QUALIFIERS, alias_value, is_alias
 from .fields import Unsupported
+from .frozen_dicts import FrozenDict
 from .models import without_pydantic
 
 DEPENDS_DOES_NOT_RUN = (
@@ -67,7 +68,7 @@ _CHECKS = _PARSERS | {
 _CHECKED_AS: dict[Any, type] = {
     **dict.fromkeys((list, collections.abc.Sequence, collections.abc.MutableSequence), list),
     **dict.fromkeys((dict, collections.abc.Mapping, collections.abc.MutableMapping), dict),
-    **{kind: kind for kind in (tuple, set, frozenset, bool, int, float, str, bytes)},
+    **{kind: kind for kind in (tuple, set, frozenset, FrozenDict, bool, int, float, str, bytes)},
 }
 """For each builtin or abstract class: the class that the checking library is told to expect."""
 _MODULES = ("datetime", "decimal", "uuid", "pathlib", "pydantic")

@@ -40,10 +40,11 @@ import msgspec
 from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ApplicationError
 
+from .frozen_dicts import DICTS
 from .pydantic_kinds import is_pydantic_dataclass, is_pydantic_model
 from .rows import is_row_class
 
-_HOLDERS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset)
+_HOLDERS = (str, bytes, bytearray, int, float, complex, list, tuple, *DICTS, set, frozenset)
 """Builtins whose objects contain data besides their fields. Their subclasses are rejected: that data would be lost."""
 _HASH = "_attrs_cached_hash"
 """Where attrs stores the hash of an object with ``cache_hash=True``; its constructor sets it to None."""

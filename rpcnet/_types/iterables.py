@@ -30,6 +30,7 @@ import attrs
 import msgspec
 
 from .core_schemas import CoreSchema
+from .frozen_dicts import DICTS
 from .pydantic_kinds import has_validator, is_pydantic_model
 
 _LIST_REMEDY = "assign a list, or use a stream"
@@ -38,7 +39,7 @@ MAX_ITERATED_BYTES = 128 << 20
 _LEAST_BYTES = 128
 """Each value counts as at least this many bytes, which limits the number of values, and so the time."""
 _SCALARS: frozenset[type] = frozenset((int, float, str, bytes, bool, complex, type(None)))
-_DATA: tuple[type, ...] = (*_SCALARS, enum.Enum, bytearray, list, tuple, set, frozenset, dict, collections.deque)
+_DATA: tuple[type, ...] = (*_SCALARS, enum.Enum, bytearray, list, tuple, set, frozenset, *DICTS, collections.deque)
 """pydantic writes subclasses of these as data, even if they have ``__next__``."""
 
 
@@ -95,7 +96,7 @@ def _inside(value: Any) -> Iterable[Any]:
     cls = type(value)
     if isinstance(value, (list, tuple, set, frozenset, collections.deque)):
         return value
-    if isinstance(value, dict):
+    if isinstance(value, DICTS):
         return (*value, *value.values())
     if is_pydantic_model(cls):
         return (*map(vars(value).get, cls.__pydantic_fields__), getattr(value, "__pydantic_extra__", None))

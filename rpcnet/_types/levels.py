@@ -32,6 +32,7 @@ from .constraints import with_constraints
 from .custom_types import is_message_type, protobuf_advice, sent_as
 from .fields import Unsupported
 from .forms import Form
+from .frozen_dicts import FrozenDict
 from .models import is_model, without_pydantic
 from .pydantic_kinds import has_validator
 from .text_types import text_type
@@ -92,6 +93,7 @@ _CONTAINERS: dict[Any, tuple[Form, type, int]] = {
     set: (Form.SET, set, 1),
     frozenset: (Form.SET, frozenset, 1),
     dict: (Form.DICT, dict, 2),
+    FrozenDict: (Form.DICT, FrozenDict, 2),
     collections.abc.Mapping: (Form.DICT, collections.abc.Mapping, 2),
     collections.abc.MutableMapping: (Form.DICT, dict, 2),
     collections.deque: (Form.LIST, collections.deque, 1),
@@ -104,8 +106,10 @@ _CONTAINERS: dict[Any, tuple[Form, type, int]] = {
 ``Iterable`` is also in ``_PLAIN_STREAMS``. It is a stream as a whole parameter or result, and a list inside a value.
 """
 COLLECTIONS = (collections.deque, collections.OrderedDict, collections.defaultdict, collections.Counter)
+"""The containers from the module ``collections``."""
+REBUILT = (*COLLECTIONS, FrozenDict)
 """The classes that are sent as a plain list or dict, from which the receiver creates them again."""
-_FACTORIES = (bool, int, float, str, bytes, list, set, dict, collections.deque, collections.Counter)
+_FACTORIES = (bool, int, float, str, bytes, list, set, dict, FrozenDict, collections.deque, collections.Counter)
 """The value types that a ``defaultdict`` may have. Its factory is not sent, so the receiver uses the type instead."""
 
 _INSTEAD = {
@@ -250,7 +254,7 @@ def _describe_container(cls: Any, arguments: tuple[Any, ...]) -> Annotation:
 
 
 def collection_maker(described: Annotation) -> Callable[[Any], Any]:
-    """Return the function that creates one of the ``COLLECTIONS`` from a list or dict."""
+    """Return the function that creates one of the ``REBUILT`` classes from a list or dict."""
     # A `defaultdict` gets its value type as its factory: `defaultdict[str, list[int]]` is `defaultdict(list, data)`.
     factory = (_base(described.arguments[-1]),) if described.type is collections.defaultdict else ()
     return functools.partial(described.type, *factory)

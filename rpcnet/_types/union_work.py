@@ -45,6 +45,7 @@ from .core_schemas import (
     schema_parts,
     wrapped_schema,
 )
+from .frozen_dicts import DICTS
 
 _MAX_REPEATS = 1000
 """How often the average step may be repeated, even in small data."""
@@ -60,7 +61,7 @@ _EVERY_KEY = object()
 _STEP_CHARACTERS = 256
 """Validating a text takes one more step for this many characters."""
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
-_CONTAINERS = (dict, *_SEQUENCES)
+_CONTAINERS: tuple[type, ...] = (*DICTS, *_SEQUENCES)
 _CLASSES = ("model", "dataclass")
 TOO_DEEP = "it nests too deep for a recursive union of which pydantic tries each member; use Field(discriminator=...)"
 """The error message for data that is refused."""
@@ -163,7 +164,7 @@ class _Branches:
         if counts is None:
             return 1, 1
         readers_by_key, other_readers, most_readers = counts
-        items = value.items() if isinstance(value, dict) else self._items_of(value)
+        items = value.items() if isinstance(value, DICTS) else self._items_of(value)
         own_steps = 1  # the steps at this level, for one reader
         steps = 0
         distinct = 0
@@ -250,7 +251,7 @@ class _Branches:
         if issubclass(kind, _SEQUENCES):
             others = item_schemas(schema)
         else:
-            others = [schema.get("values_schema"), schema.get("extras_schema")] if issubclass(kind, dict) else []
+            others = [schema.get("values_schema"), schema.get("extras_schema")] if issubclass(kind, DICTS) else []
             for name, field in field_schemas(schema).items():
                 if self._leads_to(refs, field):
                     readers.update({path[0] for path in input_paths(name, field)})
@@ -317,7 +318,7 @@ class _Place:
         value = self.value
         if isinstance(value, _SEQUENCES):
             return dict(enumerate(map(_Place, value)))
-        items = value if isinstance(value, dict) else getattr(value, "__dict__", {})
+        items = value if isinstance(value, DICTS) else getattr(value, "__dict__", {})
         return {key: _Place(item) for key, item in items.items()}
 
     @functools.cached_property
@@ -374,7 +375,7 @@ def _enters(schema: Schema, kind: type) -> bool:
     """
     if kind is type(None):
         return False
-    if schema.get("type") not in _CLASSES or issubclass(kind, dict):
+    if schema.get("type") not in _CLASSES or issubclass(kind, DICTS):
         return True
     is_own = schema["cls"] in kind.__mro__
     # A `RootModel` validates any value that is not its own object as its root.
@@ -392,7 +393,7 @@ def _inner_steps(schema: Schema, place: _Place) -> Iterator[tuple[Schema, _Place
             for index, inner in place.inner.items():
                 # A tuple has a schema for each position. The last schema, or a list's only one, takes the rest.
                 yield items[min(index, len(items) - 1)], inner
-    elif isinstance(value, dict) or schema.get("type") in ("model-fields", "dataclass-args"):
+    elif isinstance(value, DICTS) or schema.get("type") in ("model-fields", "dataclass-args"):
         fields = field_schemas(schema)
         for name, field in fields.items():
             for path in input_paths(name, field):

@@ -29,6 +29,7 @@ from typing import Any, NamedTuple
 import attrs
 
 from .arrays import is_array, pack_array
+from .frozen_dicts import DICTS
 from .pydantic_kinds import is_pydantic_model, is_root_model
 from .rows import ROW_STATE
 
@@ -113,8 +114,8 @@ def _cloned(value: Any, copies: dict[int, Any]) -> Any:
     kind = type(value)
     if kind in (str, int, float, bool) or value is None:
         return value
-    if kind is dict:
-        return {key: _cloned(inner, copies) for key, inner in value.items()}
+    if kind in DICTS:
+        return kind({key: _cloned(inner, copies) for key, inner in value.items()})
     if kind in (list, tuple):
         return kind([_cloned(inner, copies) for inner in value])
     stored = getattr(value, "__dict__", {})
@@ -260,7 +261,7 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
         return {field.name: getattr(value, field.name, ABSENT) for field in dataclasses.fields(value)}
     if isinstance(value, (list, tuple, collections.deque)):
         return dict(enumerate(value))
-    return value if isinstance(value, dict) else None
+    return dict(value) if isinstance(value, DICTS) else None
 
 
 def _with_keys_like(keys: Collection[Any], sent: dict[Any, Any]) -> dict[Any, Any]:

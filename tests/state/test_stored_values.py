@@ -1,6 +1,7 @@
 """A committed value comes back as its block has left it, or the block fails."""
 
 import array
+import builtins
 import enum
 import functools
 import math
@@ -137,6 +138,17 @@ async def test_a_container_can_be_changed_in_place_after_it_was_read_from_its_ro
         async with value("k") as container:
             change(container)
         assert repr(await value("k").get()) == repr(expected)
+
+
+@pytest.mark.skipif(not hasattr(builtins, "frozendict"), reason="frozendict is new in Python 3.15")
+async def test_a_frozendict_is_stored_with_the_changes_inside_it(path):
+    frozendict = vars(builtins)["frozendict"]
+    cls = make_dataclass("Shelf", [("items", frozendict[str, ModelItem], field(default=frozendict()))])
+    async with served(path, cls) as value:
+        await assign(value("k"), items=frozendict(lamp=ModelItem()))
+        async with value("k") as shelf:
+            shelf.items["lamp"].tags.append("new")
+        assert repr(await value("k").get()) == repr(cls(frozendict(lamp=ModelItem(tags=["new"]))))
 
 
 EXACT_FIELDS = [

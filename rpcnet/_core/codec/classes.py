@@ -31,6 +31,7 @@ from typing import Any
 
 from rpcnet._types.annotations import fields_of
 from rpcnet._types.fields import EXTRA_KEY, UNSET_KEY, Field, Model
+from rpcnet._types.frozen_dicts import DICTS
 from rpcnet._types.levels import Annotation
 from rpcnet._types.models import explain, forbids_unknown_fields, is_typed_dict, model_of, same_classes
 from rpcnet._types.pydantic_kinds import is_root_model
@@ -339,7 +340,7 @@ def unknown_field(cls: type, key: object) -> Mismatch:
 
 def _plain_dict(cls: type, value: Any) -> dict[Any, Any]:
     """Return the value of a typed dict as a plain ``dict``. A subclass must have no attributes of its own."""
-    if not isinstance(value, dict):
+    if not isinstance(value, DICTS):
         raise Mismatch.of(cls.__name__, value)
     return value if type(value) is dict else dict(without_state(dict, value))
 

@@ -59,7 +59,8 @@ from rpcnet._types.constraints import constraints_of
 from rpcnet._types.custom_types import CUSTOM_TYPES, is_library_scalar
 from rpcnet._types.fields import UNSET_KEY
 from rpcnet._types.forms import Form
-from rpcnet._types.levels import COLLECTIONS, Annotation, collection_maker, show, strip
+from rpcnet._types.frozen_dicts import DICTS, FrozenDict
+from rpcnet._types.levels import REBUILT, Annotation, collection_maker, show, strip
 from rpcnet._types.models import same_classes
 
 from .bulky import Bulky, checkpoint, paced
@@ -122,8 +123,8 @@ class Conversions:
             # A class or an alias that contains itself finds this stand-in while its conversion is being made.
             self._made[described] = self._forward(described)
             conversion = self._make(described)
-            # A class from `collections`, such as `deque`, wraps the conversion of the list or dict that it is sent as.
-            self._made[described] = _collection(described, conversion) if described.type in COLLECTIONS else conversion
+            # A class such as `deque` or `frozendict` wraps the conversion of the list or dict that it is sent as.
+            self._made[described] = _collection(described, conversion) if described.type in REBUILT else conversion
         return self._made[described]
 
     def hashable(self, annotation: Any) -> Conversion:
@@ -424,13 +425,19 @@ def _unpack_items(mapping: dict[Any, Any], key: Conversion, value: Conversion) -
     return {unpacked_key: _at(name, value.unpack, inner, None) for unpacked_key, (name, inner) in items}
 
 
+def _accepted_for(kind: Any) -> Any:
+    """Return the classes whose objects may be sent for a container's class."""
+    return DICTS if kind in DICTS else kind
+
+
 def _dict(kind: Any, key: Conversion, value: Conversion, sizer: MessageSizer) -> Conversion:
     """Return the conversion of a mapping of the class ``kind``, given the conversions of its keys and its values."""
+    accepted = _accepted_for(kind)
 
     def pack(mapping: Any) -> Any:
-        if not isinstance(mapping, kind):
+        if not isinstance(mapping, accepted):
             raise Mismatch.of(kind.__name__, mapping)
-        if type(mapping) is not dict and isinstance(mapping, dict):
+        if type(mapping) is not dict and isinstance(mapping, DICTS):
             without_state(dict, mapping)
         start = sizer.tally.count
         if start + len(mapping) > sizer.max_count:
@@ -467,8 +474,9 @@ def _dict(kind: Any, key: Conversion, value: Conversion, sizer: MessageSizer) ->
 
 
 def _collection(described: Annotation, plain: Conversion) -> Conversion:
-    """Return the conversion of a class from ``collections``, given the conversion of the list or dict that is sent."""
+    """Return the conversion of one of the ``REBUILT`` classes, given that of the list or dict that is sent."""
     kind = described.type
+    accepted = _accepted_for(kind)
     make = collection_maker(described)
     # A deque's `maxlen` and a defaultdict's `default_factory` are not sent. So the sender's object must have the same
     # setting as the object that the receiver will make. For example, a deque with `maxlen=5` would arrive without a
@@ -477,9 +485,9 @@ def _collection(described: Annotation, plain: Conversion) -> Conversion:
     expected = getattr(make(()), setting, None)
 
     def pack(value: Any) -> Any:
-        if not isinstance(value, kind):
+        if not isinstance(value, accepted):
             raise Mismatch.of(kind.__name__, value)
-        if getattr(value, setting, None) != expected:
+        if kind is not FrozenDict and getattr(value, setting, None) != expected:
             raise Mismatch(f"its {setting} would be lost; only {getattr(expected, '__name__', None)} can be sent")
         return plain.pack(list(without_state(kind, value)) if kind is collections.deque else value)
 
@@ -571,7 +579,7 @@ def nearest_member[T](by_class: Mapping[type, T], value: Any) -> T | None:
     """
     if type(value) is bool:
         return None  # A bool must not pass as its base class, int.
-    candidates = (*type(value).__mro__, dict) if isinstance(value, Mapping) else type(value).__mro__
+    candidates = (*type(value).__mro__, *DICTS) if isinstance(value, Mapping) else type(value).__mro__
     return next((by_class[kind] for kind in candidates if kind in by_class), None)
 
 

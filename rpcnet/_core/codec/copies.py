@@ -36,6 +36,7 @@ from rpcnet._types.arrays import is_array, pack_array
 from rpcnet._types.core_schemas import has_iterators
 from rpcnet._types.custom_types import CUSTOM_TYPES, custom_type_of
 from rpcnet._types.fields import EXTRA_KEY, Unsupported, empty_object
+from rpcnet._types.frozen_dicts import FROZEN_CONTAINERS, elements_of, with_elements
 from rpcnet._types.iterables import with_limited_lists
 from rpcnet._types.levels import COLLECTIONS, LEAF_TYPES, PLAIN_TYPES
 from rpcnet._types.models import is_model
@@ -195,7 +196,7 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
 
         kind                                       in `originals`   what `restored` returns
         list, deque, mapping, object with fields   yes              the original, with its old content
-        tuple                                      no               a new tuple of the restored elements
+        tuple, frozendict                          no               a new one with the restored elements
         set, array, buffer, registered object      no               the copy
 
     Args:
@@ -212,10 +213,10 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
             return custom.message.copy(value)
         # Copy the value that the object is sent as. The new object replaces the original, so no originals are kept.
         return custom.decode(copied(custom.encode(value), {}))
-    elif isinstance(value, _SEQUENCES):
-        clone = list(value) if are_immutable(value) else [copied(inner, originals) for inner in value]
-        if isinstance(value, tuple):
-            return tuple.__new__(type(value), clone)  # This keeps a named tuple's class, without running its code.
+    elif isinstance(value, FROZEN_CONTAINERS):
+        return with_elements(value, _copied_elements(elements_of(value), originals))
+    elif isinstance(value, (list, deque)):
+        clone = _copied_elements(value, originals)
         if isinstance(value, deque):
             clone = deque(clone, value.maxlen)
     elif isinstance(value, (dict, Mapping)):
@@ -232,6 +233,10 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
     return clone
 
 
+def _copied_elements(values: Iterable[Any], originals: dict[int, Any]) -> list[Any]:
+    return list(values) if are_immutable(values) else [copied(inner, originals) for inner in values]
+
+
 def are_immutable(values: Iterable[Any]) -> bool:
     """Return whether none of some values needs a copy."""
     return IMMUTABLE.issuperset(map(type, values))
@@ -244,8 +249,8 @@ def restored(saved: Any, originals: Mapping[int, Any]) -> Any:
         saved: the copy, from :func:`copied`.
         originals: the dict that :func:`copied` has filled, in which the value is found.
     """
-    if isinstance(saved, tuple) and custom_type_of(saved) is None:
-        return tuple.__new__(type(saved), [restored(inner, originals) for inner in saved])
+    if isinstance(saved, FROZEN_CONTAINERS) and custom_type_of(saved) is None:
+        return with_elements(saved, [restored(inner, originals) for inner in elements_of(saved)])
     value = originals.get(id(saved), saved)
     if value is saved:
         return saved  # No original was recorded: the value is immutable, or its copy replaces it.

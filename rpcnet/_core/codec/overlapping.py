@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 
 from rpcnet._types.annotations import describe, extra_of, fields_of, runtime_types, shared_types
 from rpcnet._types.forms import Form
+from rpcnet._types.frozen_dicts import FrozenDict
 
 from .scalars import Conversion, Mismatch, Pack
 
@@ -73,7 +74,8 @@ def overlapping_pack(members: Mapping[Any, Conversion], tags: Mapping[Any, str],
         if choice is None and type(value) not in unshared_types:
             choice = next((shared for kind, shared in choices.items() if isinstance(value, kind)), None)
         if choice is None and isinstance(value, Mapping) and not isinstance(value, member_classes):
-            choice = choices.get(dict)  # A member such as `Mapping[str, int]` takes more than dicts.
+            # A member such as `Mapping[str, int]` takes more than dicts.
+            choice = choices.get(dict) or choices.get(FrozenDict)
         return by_type(value) if choice is None else choice.pack(value)
 
     return pack if choices else by_type

@@ -7,8 +7,8 @@ meantime. So it gets a private copy. ``quick_copies.py`` makes the same copies f
 The rules of this file:
 
 * A copy has the same classes as its original, and shares no mutable part that is sent. The exception is a ``Mapping``
-  that is not a dict, whose copy is a dict. Objects are copied slot by slot, through the *layout* of their class (see
-  ``copies.py``), so that no code of the class runs.
+  that is neither a dict nor a frozendict, whose copy is a dict. Objects are copied slot by slot, through the *layout*
+  of their class (see ``copies.py``), so that no code of the class runs.
 * Long arrays in arguments are copied with ``shared_copy``. That copy is read-only, so all calls that pass an equal
   array can use the same copy. A later change of the original does not affect it. ``own_copy`` makes an ordinary,
   writable copy instead.
@@ -35,6 +35,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from rpcnet._types.custom_types import CustomType, custom_type_of
+from rpcnet._types.frozen_dicts import FROZEN_CONTAINERS, FrozenDict, elements_of, with_elements
 from rpcnet._types.models import is_model
 
 from .buffer_copies import LONG_BUFFER, own_copy, shared_copy
@@ -140,12 +141,15 @@ class _DeepCopy:
         self._elements_left -= len(value)
         if self._elements_left < 0:
             raise Bulky
-        if isinstance(value, tuple):
+        if isinstance(value, FROZEN_CONTAINERS):
             kind = type(value)
-            # A named tuple, or a tuple without a constructor or attributes of its own, can be rebuilt from its
-            # elements. Any other subclass of tuple may have data that such a copy would lose, so it stays as it is.
-            can_rebuild = is_model(kind) or (kind.__new__ is tuple.__new__ and not getattr(value, "__dict__", None))
-            return tuple.__new__(kind, self._each(value)) if can_rebuild and not are_immutable(value) else value
+            # A named tuple, or a container without a constructor or attributes of its own, can be rebuilt from its
+            # elements. Any other subclass may have data that such a copy would lose, so it stays as it is.
+            has_builtin_new = kind.__new__ in (tuple.__new__, FrozenDict.__new__)
+            can_rebuild = is_model(kind) or (has_builtin_new and not getattr(value, "__dict__", None))
+            if not can_rebuild or are_immutable(elements_of(value)):
+                return value
+            return with_elements(value, self._each(elements_of(value)))
         clone = copy.copy(value) if isinstance(value, (list, dict, set, deque)) else dict(value)
         if isinstance(clone, dict):
             if not are_immutable(clone.values()):

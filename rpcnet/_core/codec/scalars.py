@@ -54,6 +54,7 @@ from rpcnet._types.constraints import Constraint
 from rpcnet._types.custom_types import is_message_type
 from rpcnet._types.fields import UNSET_KEY
 from rpcnet._types.flags import bound_combinations
+from rpcnet._types.frozen_dicts import FrozenDict
 from rpcnet._types.levels import PLAIN_TYPES, Annotation, sent_literal, show
 from rpcnet._types.models import explain
 from rpcnet._types.text_types import TextType, text_type
@@ -413,6 +414,7 @@ _AS_BUILTIN: dict[type, Callable[[Any], Any]] = {
     str: str.__str__,
     bytes: bytes.__bytes__,
     dict: dict,
+    FrozenDict: dict,
     list: list,
     tuple: tuple,
 }

@@ -10,8 +10,9 @@ existed. An ordinary deep copy would prevent that, but takes even longer than th
 
 The rules of this file:
 
-* The copy has the same classes as its original, except that a mapping which is not a dict becomes a dict. No
-  constructor or validator runs, and no method that a subclass of a container has overridden.
+* The copy has the same classes as its original, except that a mapping of another kind than ``dict`` and
+  ``frozendict`` becomes a dict. No constructor or validator runs, and no method that a subclass of a container has
+  overridden.
 * A part that occurs several times has one copy, even if the value contains itself.
 * The first step blocks the event loop, and a node that is blocked for seconds is declared failed. So that step records
   at most ``MAX_PARTS`` objects and containers. Any further parts are shared with the original.
@@ -37,6 +38,7 @@ from typing import Any
 from rpcnet._types.arrays import is_array
 from rpcnet._types.core_schemas import has_iterators
 from rpcnet._types.custom_types import custom_type_of
+from rpcnet._types.frozen_dicts import FROZEN_CONTAINERS, elements_of, with_elements
 from rpcnet._types.levels import COLLECTIONS
 from rpcnet._types.models import is_model
 from rpcnet._types.pydantic_kinds import is_pydantic_model
@@ -127,8 +129,8 @@ class Snapshot:
         self._objects: list[_Objects] = []
         self._classes: set[type] = set()
         """The classes of the parts that earlier levels have had."""
-        self._tuples: dict[int, tuple[Any, ...]] = {}
-        """The tuples that may contain mutable parts, and have no copy yet, by their ids."""
+        self._frozen: dict[int, Any] = {}
+        """The tuples and frozendicts that may contain mutable parts, and have no copy yet, by their ids."""
         self._containers: list[Any] = []
         """The copies of the containers that may contain mutable parts."""
         level = [value]
@@ -164,8 +166,8 @@ class Snapshot:
             objects = _Objects(layout, parts)
             self._objects.append(objects)
             return chain.from_iterable(objects.mutable.values())
-        if kind is tuple or (issubclass(kind, tuple) and is_model(kind)):  # The latter is a named tuple.
-            return self._record_tuples(parts)
+        if kind in FROZEN_CONTAINERS or (issubclass(kind, tuple) and is_model(kind)):  # The latter is a named tuple.
+            return self._record_frozen(parts)
         if issubclass(kind, (*CONTAINERS, tuple, Mapping)) and custom_type_of(parts[0]) is None:
             return self._record_unusual_containers(kind, parts)
         if (copy_of := _copy_function(parts[0])) is not None:
@@ -174,25 +176,29 @@ class Snapshot:
                     self._copies[id(part)] = copy_of(part)
         return ()
 
-    def _record_tuples(self, tuples: list[Any]) -> Iterable[Any]:
-        if are_immutable(chain.from_iterable(tuples)):
+    def _record_frozen(self, containers: list[Any]) -> Iterable[Any]:
+        """Record tuples or frozendicts of one class."""
+        # A million tuples should not cost a call each.
+        are_tuples = all(isinstance(first, tuple) for first in containers[:1])
+        contents = containers if are_tuples else list(map(elements_of, containers))
+        if are_immutable(chain.from_iterable(contents)):
             return ()
-        self._tuples.update(zip(map(id, tuples), tuples, strict=True))
-        return chain.from_iterable(tuples)
+        self._frozen.update(zip(map(id, containers), containers, strict=True))
+        return chain.from_iterable(contents)
 
     def _record_unusual_containers(self, kind: Any, containers: list[Any]) -> Iterable[Any]:
         """Record objects of a subclass of a standard container, or mappings that are not dicts."""
-        base = next((base for base in kind.__mro__ if base in CONTAINERS or base is tuple), None)
+        base = next((base for base in kind.__mro__ if base in CONTAINERS or base in FROZEN_CONTAINERS), None)
         if base is None:
             try:
                 return self._record_containers(dict, containers, dict)
             except Exception:  # noqa: BLE001 - code of the application; the codec reports what is wrong
                 return ()
         without_attributes = [container for container in containers if not object.__getstate__(container)]
-        if base is tuple:
+        if base in FROZEN_CONTAINERS:
             # A class that is written in C, such as `time.struct_time`, can only be created by its own `__new__`.
-            has_builtin_new = kind.__new__ is not tuple.__new__ and inspect.isbuiltin(kind.__new__)
-            return () if has_builtin_new else self._record_tuples(without_attributes)
+            has_builtin_new = kind.__new__ is not base.__new__ and inspect.isbuiltin(kind.__new__)
+            return () if has_builtin_new else self._record_frozen(without_attributes)
         return self._record_containers(base, without_attributes, functools.partial(_copy_of_subclass, base))
 
     def _record_containers(self, kind: Any, containers: list[Any], copy_of: Callable[[Any], Any]) -> Iterable[Any]:
@@ -216,8 +222,8 @@ class Snapshot:
         for objects in self._objects:
             objects.create()
             self._copies.update(zip(map(id, paced(objects.originals)), objects.clones, strict=True))
-        while self._tuples:
-            self._copy_tuple(self._tuples.popitem()[1])
+        while self._frozen:
+            self._copy_frozen(self._frozen.popitem()[1])
         for objects in self._objects:
             objects.fill(self._copies_of)
         for container in paced(self._containers):
@@ -232,12 +238,13 @@ class Snapshot:
         """Return the values of a collection, in which each recorded part is replaced by its copy."""
         return list(map(self._copies.get, map(id, values), paced(values) if len(values) > _SHORT else values))
 
-    def _copy_tuple(self, original: tuple[Any, ...]) -> None:
-        """Copy a tuple. It cannot be filled later, so the tuples directly inside it are copied first."""
-        for inner in original:
-            if id(inner) in self._tuples:
-                self._copy_tuple(self._tuples.pop(id(inner)))
-        self._copies[id(original)] = tuple.__new__(type(original), self._copies_of(original))
+    def _copy_frozen(self, original: Any) -> None:
+        """Copy a tuple or a frozendict. It cannot be filled later, so such containers inside it are copied first."""
+        elements = elements_of(original)
+        for inner in elements:
+            if id(inner) in self._frozen:
+                self._copy_frozen(self._frozen.pop(id(inner)))
+        self._copies[id(original)] = with_elements(original, self._copies_of(elements))
 
     def _fill_container(self, container: Any) -> None:
         # The container's own methods may do something else: the `update` of a `Counter` adds to the old values.

@@ -43,7 +43,7 @@ from rpcnet._types.arrays import ELEMENTS, ArrayType, TypedArray, make_array, pa
 from rpcnet._types.constraints import Constraint, constraints_of
 from rpcnet._types.custom_types import CUSTOM_TYPES, is_message_type
 from rpcnet._types.forms import Form
-from rpcnet._types.levels import COLLECTIONS, Annotation, collection_maker
+from rpcnet._types.levels import REBUILT, Annotation, collection_maker
 from rpcnet._types.models import read_model
 from rpcnet._types.text_types import TextType, text_type
 from rpcnet.errors import ConfigError
@@ -246,7 +246,7 @@ class Maker:
         """Return a strategy for a list, a set, a dict, or a tuple of any length (``Form.RUN``)."""
         st = self._st
         builtin = {Form.LIST: list, Form.RUN: tuple, Form.DICT: dict}.get(form, described.type)
-        if described.type in COLLECTIONS:
+        if described.type in REBUILT:
             # Generate the built-in container, and convert it to the annotated class, such as a deque.
             plain = self._container(form, Annotation(form, builtin, described.arguments), depth)
             return plain.map(collection_maker(described))
