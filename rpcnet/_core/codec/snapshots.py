@@ -194,11 +194,11 @@ class Snapshot:
                 return self._record_containers(dict, containers, dict)
             except Exception:  # noqa: BLE001 - code of the application; the codec reports what is wrong
                 return ()
+        if kind.__new__ is not base.__new__ and inspect.isbuiltin(kind.__new__):
+            return ()  # A class that is written in C, such as `time.struct_time`, needs its own `__new__`.
         without_attributes = [container for container in containers if not object.__getstate__(container)]
         if base in FROZEN_CONTAINERS:
-            # A class that is written in C, such as `time.struct_time`, can only be created by its own `__new__`.
-            has_builtin_new = kind.__new__ is not base.__new__ and inspect.isbuiltin(kind.__new__)
-            return () if has_builtin_new else self._record_frozen(without_attributes)
+            return self._record_frozen(without_attributes)
         return self._record_containers(base, without_attributes, functools.partial(_copy_of_subclass, base))
 
     def _record_containers(self, kind: Any, containers: list[Any], copy_of: Callable[[Any], Any]) -> Iterable[Any]:
