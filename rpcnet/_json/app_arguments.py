@@ -30,6 +30,7 @@ from rpcnet._core.codec.method_codec import compile_method
 from rpcnet._core.schemas.contracts import described_service
 from rpcnet._core.schemas.schema import describe_method, read_description
 from rpcnet._services.application import ApplicationConfigError, Arguments, ArgumentText, parameter_for
+from rpcnet._types.frozen_dicts import DICTS
 from rpcnet._util.hidden import Hidden, hides_variables
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, StatusError
@@ -41,7 +42,18 @@ from .values import Values
 
 log = logging.getLogger("rpcnet.node")
 
-_TYPES_OF_DEFAULTS = (bool, str, list, dict, Decimal, Path, dt.datetime, dt.date, dt.time, dt.timedelta)
+_TYPES_OF_DEFAULTS: tuple[type, ...] = (
+    bool,
+    str,
+    list,
+    *DICTS,
+    Decimal,
+    Path,
+    dt.datetime,
+    dt.date,
+    dt.time,
+    dt.timedelta,
+)
 """The types of defaults that count as an annotation, subclasses first."""
 _BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 _LOSES_ZERO = re.compile(r"\d+\.\d+0")
@@ -66,10 +78,23 @@ def converted_arguments(spec: str, found: Any, arguments: Arguments) -> Argument
     # `Hidden` wrappers, and `reveal()` is repeated instead of assigning its result.
     converted = Hidden(dict(arguments.reveal()))
     for name in arguments.reveal():
-        parameter = parameter_for(spec, found, name)
-        if isinstance(arguments.reveal()[name], ArgumentText):
-            converted.reveal()[name] = _argument(spec, found, name, parameter, str(arguments.reveal()[name]))
+        try:
+            parameter = parameter_for(spec, found, name)
+            if isinstance(arguments.reveal()[name], ArgumentText):
+                converted.reveal()[name] = _argument(spec, found, name, parameter, str(arguments.reveal()[name]))
+        except ApplicationConfigError as error:
+            raise ApplicationConfigError(_with_place(str(error), arguments.reveal()[name])) from None
     return converted
+
+
+def _with_place(problem: str, value: object) -> str:
+    """Add the file and the line to the message about a value from a settings file."""
+    if not isinstance(value, ArgumentText) or not value.place:
+        return problem
+    has_needless_quotes = value.startswith('"') and problem.endswith(
+        ("expected int", "expected float", "expected bool")
+    )
+    return f"{value.place}{problem}, got text in quotes" if has_needless_quotes else f"{value.place}{problem}"
 
 
 def _argument(spec: str, factory: Any, name: str, parameter: inspect.Parameter, text: str) -> object:

@@ -44,10 +44,12 @@ from typing import Annotated, Any
 
 import attrs
 
+from rpcnet._util.introspection import signature_of
 from rpcnet._util.late_regex import compile_later
 
 from .aliases import MAX_NESTING, QUALIFIERS, alias_value, is_alias
 from .fields import Unsupported
+from .frozen_dicts import FrozenDict
 from .models import without_pydantic
 
 DEPENDS_DOES_NOT_RUN = (
@@ -66,7 +68,7 @@ _CHECKS = _PARSERS | {
 _CHECKED_AS: dict[Any, type] = {
     **dict.fromkeys((list, collections.abc.Sequence, collections.abc.MutableSequence), list),
     **dict.fromkeys((dict, collections.abc.Mapping, collections.abc.MutableMapping), dict),
-    **{kind: kind for kind in (tuple, set, frozenset, bool, int, float, str, bytes)},
+    **{kind: kind for kind in (tuple, set, frozenset, FrozenDict, bool, int, float, str, bytes)},
 }
 """For each builtin or abstract class: the class that the checking library is told to expect."""
 _MODULES = ("datetime", "decimal", "uuid", "pathlib", "pydantic")
@@ -466,7 +468,7 @@ def _for_parsed_values(check: Any) -> Any:
 def _takes_info(function: Callable[..., Any]) -> bool:
     """Return whether a validator has a second required argument, for which pydantic passes its ``ValidationInfo``."""
     try:
-        parameters = list(inspect.signature(function).parameters.values())
+        parameters = list(signature_of(function).parameters.values())
     except TypeError, ValueError:  # some builtins have no signature
         return False
     kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)

@@ -20,6 +20,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import annotationlib
 import collections
 import contextlib
 import dataclasses
@@ -39,10 +40,11 @@ import msgspec
 from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ApplicationError
 
+from .frozen_dicts import DICTS
 from .pydantic_kinds import is_pydantic_dataclass, is_pydantic_model
 from .rows import is_row_class
 
-_HOLDERS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset)
+_HOLDERS = (str, bytes, bytearray, int, float, complex, list, tuple, *DICTS, set, frozenset)
 """Builtins whose objects contain data besides their fields. Their subclasses are rejected: that data would be lost."""
 _HASH = "_attrs_cached_hash"
 """Where attrs stores the hash of an object with ``cache_hash=True``; its constructor sets it to None."""
@@ -96,6 +98,11 @@ class Field(msgspec.Struct, frozen=True, eq=False):
     """Runs the field's attrs converter. It takes a value and the object, and returns the value to store."""
     validate: Callable[[Any, Any], object] | None = None
     """Runs the field's attrs validator. It takes the object and a value, and raises if the value is invalid."""
+    must_arrive: bool = False
+    """Whether the receiver could not compute this field, although the constructor does not take it.
+
+    That is the case in an ``ApplicationError`` with a custom ``__init__``, which does not run at the receiver.
+    """
     may_be_absent: bool = False
     """Whether an object may lack this field, as a typed dict may lack a key. An absent field is not sent."""
     declared: Any = None
@@ -146,6 +153,19 @@ class Model(msgspec.Struct, frozen=True, eq=False):
     """Returns the attributes of an object that are not sent, so that the sender can check that none would be lost."""
     extra: Any = None
     """The annotation of the extra fields; None if there are none. Otherwise ``content`` may add ``EXTRA_KEY``."""
+
+
+def is_sentinel(value: Any) -> bool:
+    """Return whether a value is a sentinel of PEP 661, from Python 3.15 or from ``typing_extensions``."""
+    kind = type(value)
+    return kind.__name__ in ("sentinel", "Sentinel") and kind.__module__ in ("builtins", "typing_extensions")
+
+
+def without_sentinels(annotation: Any) -> Any:
+    """Return a union without its sentinels, which are never sent: ``str | MISSING`` becomes ``str``."""
+    members = typing.get_args(annotation) if typing.get_origin(annotation) is typing.Union else ()
+    others = tuple([member for member in members if not is_sentinel(member)])
+    return typing.Union[others] if 0 < len(others) < len(members) else annotation  # noqa: UP007 - computed
 
 
 def is_default(value: Any, default: Any) -> bool:
@@ -248,15 +268,38 @@ _SUBSCRIPTING = threading.RLock()
 
 
 def type_hints(cls: type, *, include_extras: bool = False) -> dict[str, Any]:
-    """Return the resolved annotations of a class.
+    """Return the resolved annotations of a class. An annotation that is not needed for sending may be missing.
 
     Raises:
-        Unsupported: an annotation contains an undefined name.
+        Unsupported: the annotation of a field that may be sent contains an undefined name.
     """
-    try:
+    hints = _needed_hints(cls, include_extras=include_extras)
+    if is_pydantic_dataclass(cls):
+        return hints  # pydantic converts the fields whose unions have sentinels.
+    return {name: without_sentinels(hint) for name, hint in hints.items()}
+
+
+def _needed_hints(cls: type, *, include_extras: bool) -> dict[str, Any]:
+    with contextlib.suppress(NameError, AttributeError, TypeError):
         return evaluate_hints(cls, include_extras=include_extras)
+    # Some annotation only works for type checkers. That is harmless if it belongs to a `ClassVar` or the like. So read
+    # all annotations in the format that leaves such parts unevaluated, and then evaluate only the needed ones.
+    hints = evaluate_hints(cls, include_extras=True, format=annotationlib.Format.FORWARDREF)
+    holder = types.SimpleNamespace(__annotations__={name: hints[name] for name in hints if _may_be_sent(cls, name)})
+    module_names = getattr(sys.modules.get(cls.__module__), "__dict__", {})
+    try:
+        return evaluate_hints(holder, module_names, include_extras=include_extras)
     except NameError as error:
         raise Unsupported(f"{cls.__name__} names {error.name!r}, which is not defined at module level") from None
+
+
+def _may_be_sent(cls: Any, name: str) -> bool:
+    """Return whether an annotated name is a field that the constructor takes, or that counts in comparisons."""
+    if attrs.has(cls):
+        return any(field.name == name and (field.init or field.eq) for field in attrs.fields(cls))
+    if dataclasses.is_dataclass(cls):
+        return any(field.name == name and (field.init or field.compare) for field in dataclasses.fields(cls))
+    return True
 
 
 def _resolve(cls: type) -> Mapping[str, Field]:
@@ -266,6 +309,7 @@ def _resolve(cls: type) -> Mapping[str, Field]:
 
 
 def _attrs_fields(cls: Any, hints: Mapping[str, Any]) -> Iterable[Field]:
+    skips_init = issubclass(cls, ApplicationError) and cls.__init__ is not ApplicationError.__init__
     for attribute in attrs.fields(cls):
         yield Field(
             name=attribute.name,
@@ -275,6 +319,7 @@ def _attrs_fields(cls: Any, hints: Mapping[str, Any]) -> Iterable[Field]:
             is_compared=bool(attribute.eq),
             convert=_converter(attribute),
             validate=None if attribute.validator is None else _validator(attribute),
+            must_arrive=skips_init and not attribute.init and bool(attribute.eq) and attribute.name in hints,
         )
 
 

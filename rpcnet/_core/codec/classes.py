@@ -13,6 +13,8 @@ The rules of this file:
 * The sender rejects objects of subclasses, because their additional fields would be lost.
 * Unknown fields are ignored, and fields with defaults may be missing, so classes can grow while old and new nodes talk.
   Only a class that forbids unknown fields refuses them.
+* A field is left out if its value is its default, and does not match its annotation. That is how a *sentinel* arrives,
+  as in ``title: str | None = UNCHANGED``.
 * A pydantic model remembers which fields were set. If it sends fields that were never set, it lists their names under
   one more key, ``UNSET_KEY``, so that the receiver can mark them as unset again.
 * An *open* class accepts *extra* fields, which it does not declare. They are sent after the declared fields, and the
@@ -29,6 +31,7 @@ from typing import Any
 
 from rpcnet._types.annotations import fields_of
 from rpcnet._types.fields import EXTRA_KEY, UNSET_KEY, Field, Model
+from rpcnet._types.frozen_dicts import DICTS
 from rpcnet._types.levels import Annotation
 from rpcnet._types.models import explain, forbids_unknown_fields, is_typed_dict, model_of, same_classes
 from rpcnet._types.pydantic_kinds import is_root_model
@@ -140,7 +143,7 @@ def _packer(
         for field, conversion in members
         if field.argument is not None and not field.delegate
     ]
-    derived = [(field.name, conversion.pack) for field, conversion in members if field.argument is None]  # init=False
+    derived = [(field, conversion.pack) for field, conversion in members if field.argument is None]  # init=False
     coerce = rebuilder.coerced if model.knows_unset else None  # Only pydantic's models can convert a wrong value.
 
     def pack(value: Any) -> dict[str, Any]:
@@ -158,6 +161,8 @@ def _packer(
                     inner = content[name] if has_content else getattr(value, name)
                     packed[name] = inner if type(inner) in exact else pack_field(inner)
                 except Mismatch as mismatch:
+                    if inner is model.fields[name].default:
+                        continue  # It is a sentinel such as `UNCHANGED`, and the receiver's class has its own.
                     # `_repack` lets pydantic convert the value to the field's type, and stores it in `packed`. The
                     # mismatch stands in three cases: the class is not a pydantic model, the error is in a field of an
                     # inner object (its path has a dot), or the conversion fails.
@@ -166,11 +171,10 @@ def _packer(
                 except no_value_error:
                     raise Mismatch("is not set", f".{name}") from None
 
-        # The class computes the `derived` fields. If such a value is missing or does not match its annotation, it is
-        # not sent, and the receiver's class is left to set it.
-        for name, pack_field in derived:
-            with contextlib.suppress(Mismatch, AttributeError, KeyError):
-                packed[name] = pack_field(content[name] if has_content else getattr(value, name))
+        for field, pack_field in derived:
+            with contextlib.suppress(AttributeError, KeyError):  # The field has never been assigned.
+                inner = content[field.name] if has_content else getattr(value, field.name)
+                _pack_derived(field, inner, pack_field, packed)
         if extra is not None and EXTRA_KEY in content:
             packed[EXTRA_KEY] = _pack_extra(content[EXTRA_KEY], extra, model.fields)
 
@@ -182,6 +186,20 @@ def _packer(
         return packed
 
     return pack if extra is None else lambda value: _flattened(pack(value))
+
+
+def _pack_derived(field: Field, value: Any, pack: Pack, packed: dict[str, Any]) -> None:
+    """Add a field that the constructor does not take to ``packed``.
+
+    A value that does not match its annotation is left out if the receiver gets it anyway: because its class computes
+    the field, or because the value is the default.
+    """
+    try:
+        packed[field.name] = pack(value)
+    except Mismatch as mismatch:
+        if field.must_arrive and value is not field.default:
+            mismatch.problem += f"; annotate {field.name!r} with the type of the value that __init__ stores"
+            raise mismatch.inside(f".{field.name}") from None
 
 
 def _flattened(packed: dict[str, Any]) -> dict[str, Any]:
@@ -322,7 +340,7 @@ def unknown_field(cls: type, key: object) -> Mismatch:
 
 def _plain_dict(cls: type, value: Any) -> dict[Any, Any]:
     """Return the value of a typed dict as a plain ``dict``. A subclass must have no attributes of its own."""
-    if not isinstance(value, dict):
+    if not isinstance(value, DICTS):
         raise Mismatch.of(cls.__name__, value)
     return value if type(value) is dict else dict(without_state(dict, value))
 
