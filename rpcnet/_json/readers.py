@@ -28,7 +28,7 @@ import collections
 import enum
 import functools
 import types
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from rpcnet._core.codec.collisions import MAX_COLLISIONS, check_elements, check_keys
@@ -258,7 +258,7 @@ class PydanticReader:
             names = {} if self._is_converted else {alias: name for name, field in fields for alias in field.aliases}
             read = value.get if type(value) is dict else functools.partial(field_reader(type(value)), value)
             return [read(names.get(key, key), None) for key in data]
-        if isinstance(value, dict):
+        if isinstance(value, Mapping):
             return list(value.values())
         return list(value) if isinstance(value, (list, tuple, collections.deque)) else []
 

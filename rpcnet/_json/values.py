@@ -131,7 +131,7 @@ def plain(value: Any, *, keeps_floats: bool = True) -> Any:
             return value
         case list() | tuple():
             return [plain(item, keeps_floats=keeps_floats) for item in value]
-        case dict():
+        case dict() | Mapping():
             return {_key_text(plain(key)): plain(item, keeps_floats=keeps_floats) for key, item in value.items()}
         case _:
             if (number := python_number(value)) is not value:

@@ -26,18 +26,18 @@ import operator
 import re
 import sys
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import attrs
 
-from rpcnet._core.codec.conversion import Conversions, members_by_class
+from rpcnet._core.codec.conversion import Conversions, members_by_class, nearest_member
 from rpcnet._core.codec.durations import duration_text
 from rpcnet._core.codec.scalars import Mismatch
 from rpcnet._types.annotations import describe, extra_of, is_secret, parts, shared_types, union_tags
 from rpcnet._types.arrays import python_number
 from rpcnet._types.custom_types import CUSTOM_TYPES
-from rpcnet._types.fields import is_default
+from rpcnet._types.fields import is_default, is_sentinel
 from rpcnet._types.forms import Form
 from rpcnet._types.levels import Annotation, sent_literal
 from rpcnet._types.models import is_typed_dict
@@ -156,7 +156,7 @@ class Writers:
         def write(value: Any) -> Any:
             member = by_class.get(type(value))
             if member is None:  # The value may have a subclass of a member's class.
-                member = next((by_class[base] for base in type(value).__mro__ if base in by_class), None)
+                member = nearest_member(by_class, value)
             if member is None:
                 number = python_number(value)  # This converts a scalar of numpy, and leaves other values alone.
                 return _unvalidated(described, value) if number is value else write(number)
@@ -205,7 +205,9 @@ class Writers:
         write = _object(
             steps,
             layout,
-            dict.get if is_typed_dict(described.type) else field_reader(described.type),
+            (lambda items, name, absent: items.get(name, absent))
+            if is_typed_dict(described.type)
+            else field_reader(described.type),
             by_alias=is_fastapi,
         )
         if (extra := extra_of(described)) is not None:
@@ -252,7 +254,7 @@ def _with_extra(write: Write, write_extra: Write, layout: Layout) -> Write:
 
     def write_all(value: Any) -> Any:
         fields = write(value)
-        extra = value if isinstance(value, dict) else value.__pydantic_extra__ or {}
+        extra = value if isinstance(value, Mapping) else value.__pydantic_extra__ or {}
         for key, inner in extra.items():
             # A TypedDict keeps its declared fields in the same dict, so skip those. Never overwrite a written key.
             if key not in layout.fields and key not in fields:
@@ -276,6 +278,8 @@ def _omission(field: JsonField, layout: Layout, style: Style) -> Callable[[Any],
     default = field.default
     if comes_from(default, "msgspec") and field.field.may_be_absent:
         return lambda value: value is default  # The default is msgspec's UNSET.
+    if type(default) is object or is_sentinel(default):
+        return lambda value: value is default
     if layout.omits_defaults and not layout.is_array and style is Style.FASTAPI:
         # This is msgspec's `omit_defaults`. The result of a factory is only left out if it is an empty container.
         if isinstance(default, attrs.Factory):  # type: ignore[arg-type]

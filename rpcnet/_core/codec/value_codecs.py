@@ -49,6 +49,7 @@ from .bulky import BULKY_BYTES, Bulky, TooManyValues, is_out_of_memory
 from .cbor import CBOR_ERRORS, LARGE, MessageSizer, TooLarge, reason, size_advice
 from .custom import UnsupportedValue
 from .native import DECLINING, Native, decode_long
+from .omitted import with_omission
 from .scalars import Conversion, Mismatch
 from .shared_parts import SHARED_BYTES, join_arguments, with_shared_parts
 from .typed_arrays import Parts
@@ -313,6 +314,7 @@ class ArgumentsCodec(ValueCodec):
     def __init__(
         self, method: Method, native: Native, parameters: Sequence[Conversion], for_bulky: Callable[[], ValueCodec]
     ) -> None:
+        parameters = list(map(with_omission, parameters, method.definition.parameters))
         # No type is `exact`, so the base class passes every message to `_pack` or `_unpack`. These apply the
         # conversions in `parameters`, one to each argument.
         conversion = Conversion(frozenset(), self._pack, lambda values, _: self._unpack(values, parameters))

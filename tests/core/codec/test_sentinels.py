@@ -10,7 +10,9 @@ import pytest
 from _contracts import NATIVE, codec
 from pydantic_core import MISSING
 
+from rpcnet._core.codec.method_codec import compile_method
 from rpcnet.errors import InvalidArgument
+from rpcnet.service import definition_of, rpc, service
 
 UNCHANGED: Any = object()
 
@@ -51,3 +53,24 @@ def test_another_sentinel_than_the_default_is_refused() -> None:
 def test_a_union_with_a_sentinel_keeps_its_constraints() -> None:
     with pytest.raises(InvalidArgument, match="at least 1 character"):
         codec(Named).decode_arguments(cbor2.dumps([{"title": ""}]))
+
+
+@service
+class Books:
+    @rpc
+    async def update(
+        self, key: int, title: str | None = UNCHANGED, year: pydantic.PositiveInt | MISSING = MISSING, text: str = ""
+    ) -> None: ...
+
+
+@pytest.mark.parametrize("engine", [None, NATIVE])
+@pytest.mark.parametrize("text", ["short", "long" * 100_000], ids=["short", "long"])
+def test_a_parameter_that_has_its_sentinel_is_sent_as_omitted(engine: Any, text: str) -> None:
+    one = compile_method(definition_of(Books).methods["update"], max_depth=8, max_bytes=1 << 20, engine=engine)
+    for args in [(1,), (1, UNCHANGED, MISSING)]:
+        body = bytes(one.encode_arguments(args, {"text": text}))
+        assert one.decode_arguments(body) == [1, UNCHANGED, MISSING, text]
+    with pytest.raises(InvalidArgument, match=r"title: expected str \| None, got object"):
+        one.encode_arguments((1, object()), {})
+    with pytest.raises(InvalidArgument, match="key: expected int"):
+        one.decode_arguments(cbor2.dumps([cbor2.undefined]))
