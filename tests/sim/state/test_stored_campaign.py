@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -148,12 +149,15 @@ async def under_faults(seed: int, cluster: SimulatedCluster) -> None:
 
 
 async def use_every_key_soon(load: Load, logs: Logs) -> None:
-    """Allow for a few lost races, because a node may still remember a row that a late commit has replaced."""
+    """Allow for a few calls that meet what the faults have left behind.
+
+    A node may still remember a row that a late commit has replaced, or a connection that was closed in a partition.
+    """
     for _ in range(len(KEYS) + 1):
         try:
             return await load.use_every_key(logs)
         except rpcnet.Unavailable as error:
-            if "was changed by another process" not in str(error):
+            if not re.search("was changed by another process|the peer has lost this connection", str(error)):
                 raise
     return await load.use_every_key(logs)
 
