@@ -21,10 +21,15 @@ from contextvars import Context, copy_context
 from typing import Any, Protocol, runtime_checkable
 
 import trio
+from trio.lowlevel import enable_ki_protection
+
+from rpcnet._net.udp.deadline_timer import DeadlineTimer
 
 _NEVER = float("inf")
 _RESOLUTION = 0.001
 """The shortest delay that loops can handle, in seconds. uvloop does not wait at all for a shorter delay."""
+_PUNCTUAL = 0.01
+"""Seconds by which a timer may be late although its loop is idle."""
 
 
 class Handle(Protocol):
@@ -67,19 +72,28 @@ class HostedTimer:
         loop: the loop.
         due: returns when to call ``fire``, in Trio time; None for never.
         fire: runs the timers that are due, given the time.
+        in_task_after: if the callback is late by more than this many seconds, the task of :meth:`run` calls ``fire``.
     """
 
-    def __init__(self, loop: HostLoop, due: Callable[[], float | None], fire: Callable[[float], None]) -> None:
+    def __init__(
+        self,
+        loop: HostLoop,
+        due: Callable[[], float | None],
+        fire: Callable[[float], None],
+        *,
+        in_task_after: float = _NEVER,
+    ) -> None:
         self._loop = loop
         self._due = due
         self._fire = fire
+        self._in_task_after = in_task_after
         self._now = trio.lowlevel.current_clock().current_time
         self._timer: Handle | None = None
         self._context = copy_context()
         """The context in which the timer fires; see :meth:`rearm`."""
         self._is_serving = True
-        self._failed = trio.Event()
-        """Set when a callback has raised ``_error``. It wakes :meth:`run`, which raises that error in Trio."""
+        self._needs_task = trio.Event()
+        """Wakes :meth:`run`, to fire a late timer, or to raise the ``_error`` of a callback in Trio."""
         self._error: Exception | None = None
         self.at: float = _NEVER
         """When the timer will fire, in Trio time; infinity if it is not set. The pump compares due times with it."""
@@ -90,31 +104,41 @@ class HostedTimer:
         if self._timer is not None:
             self._timer.cancel()
 
+    @enable_ki_protection
     async def run(self) -> None:
         """Serve until cancelled, or raise the error of a callback."""
         try:
-            await self._failed.wait()
+            self.rearm()
+            while self._error is None:
+                await self._needs_task.wait()
+                self._needs_task = trio.Event()
+                self._guarded(self._fire_now)
         finally:
             self.stop()
-        if self._error is not None:
-            raise self._error
+        raise self._error
 
     def rearm(self) -> None:
-        """Read the due time again, and move the timer if that is earlier.
-
-        The timer is never postponed. It then fires too early, finds nothing due, and is set again.
-        """
+        """Read the due time again, and move the timer to it. Even a later time is worth that: it saves a wake-up."""
         at = self._due()
-        # If the new time is earlier by less than half of the loop's resolution, the existing timer is early enough.
-        if at is not None and at < self.at - _RESOLUTION / 2 and self._is_serving:
-            if self._timer is not None:
-                self._timer.cancel()
+        if at is None:
+            at = _NEVER
+        is_unchanged = at == self.at or abs(at - self.at) <= _RESOLUTION / 2
+        if is_unchanged or not self._is_serving:
+            return
+        self._clear()
+        if at != _NEVER:
             self.at = at
             delay = at - self._now()
             delay = max(delay, _RESOLUTION) if delay > 0 else 0
             # By default, the timer would keep the current context. If a handler is running, that context refers to the
             # handler's call, which would then stay in memory until the timer fires.
             self._timer = self._loop.call_later(delay, self._guarded, self._on_timer, context=self._context)
+
+    def _clear(self) -> None:
+        self.at = _NEVER
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     def _guarded(self, callback: Callable[[], None]) -> None:
         """Run a callback unless serving has stopped, and pass its error on to :meth:`run`."""
@@ -124,13 +148,30 @@ class HostedTimer:
             except Exception as error:  # noqa: BLE001 - raised by run()
                 self.stop()
                 self._error = error
-                self._failed.set()
+                self._needs_task.set()
 
     def _on_timer(self) -> None:
-        self.at = _NEVER
         self._timer = None
+        if self._now() - self.at > self._in_task_after:
+            self._needs_task.set()
+        else:
+            self._fire_now()
+
+    def _fire_now(self) -> None:
+        self._clear()  # While a late timer has waited for its task, `rearm` may have set the timer again.
         self._fire(self._now())
         self.rearm()
+
+
+def periodic_timer(due: Callable[[], float | None], fire: Callable[[float], None]) -> DeadlineTimer | HostedTimer:
+    """Return a timer for the work that wakes an idle node. ``fire`` must not need a Trio task.
+
+    In a process that has just woken up, an iteration of Trio's scheduler costs more than that work. So if the run has a
+    host, a callback of the host fires a punctual timer. A late timer fires in a task, as it does without a host. The
+    owners of these timers judge by their lateness how slow the node is, which must include the wait for other tasks.
+    """
+    loop = host_loop.get()
+    return DeadlineTimer(due, fire) if loop is None else HostedTimer(loop, due, fire, in_task_after=_PUNCTUAL)
 
 
 class HostedPort(HostedTimer):

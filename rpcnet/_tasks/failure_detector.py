@@ -1,8 +1,8 @@
 """The failure-detector task: drives the ``DetectorMachine``, which decides whom to probe and whom to declare failed.
 
-The task has two loops. One passes the events from its mailbox to the machine. The other sleeps until the machine's next
-timer or the next *tick*. Ticks are how a node notices its own *stalls*: a blocked event loop delays the tick, and the
-machine is told by how much. Both loops publish the events that the machine returns.
+The task has a loop, which passes the events from its mailbox to the machine, and a timer, which fires for the machine's
+next timer or the next *tick*. Ticks are how a node notices its own *stalls*: a blocked event loop delays the tick, and
+the machine is told by how much. Both the loop and the timer publish the events that the machine returns.
 
 The rules of this file:
 
@@ -12,6 +12,7 @@ The rules of this file:
 * While the machine is *calm*, which means that all probes are answered and nothing stalls, the task ticks five times
   less often. Waking an idle process costs more than the work that it then does. A probe without an answer, or a first
   stall, restores the regular interval.
+* A punctual timer may fire in a callback of the loop around Trio (``periodic_timer``), so it must not need a task.
 * If a handler has blocked the event loop, the RPC server publishes its name. So after a late tick, the mailbox is read
   first, and the event about the stall can name that handler.
 """
@@ -26,6 +27,7 @@ from trio.lowlevel import enable_ki_protection
 from rpcnet._core.detector.detector import DetectorMachine
 from rpcnet._core.signals import IsolationEnded
 from rpcnet._core.timers import WakeUps
+from rpcnet._net.host_loop import periodic_timer
 from rpcnet.config import DetectorConfig, GossipConfig
 from rpcnet.events import ClusterEvent, EventsDropped
 
@@ -35,8 +37,6 @@ from .channels.snapshots import nodes_of
 
 _CALM_FACTOR = 5
 """How many times longer the interval between ticks is while the machine is calm."""
-_SLACK = 0.0005
-"""Seconds by which the next wake-up must have changed before the deadline of the sleeping loop is moved."""
 
 
 class FailureDetectorTask:
@@ -79,17 +79,21 @@ class FailureDetectorTask:
         self._was_calm_when_scheduled: bool
         """Whether the machine was calm when ``_tick_at`` was chosen, so that this tick has the longer interval."""
         self._schedule_tick(now)  # This sets both.
-        self._sleeping: trio.CancelScope | None = None
-        """The scope in which the timer loop sleeps; None while that loop is awake."""
+        self._has_late_tick = False
+        """Whether :meth:`_tick_late` is waiting to tick. The timer rests meanwhile."""
+        self._timer = periodic_timer(self._due, bus.membership_time.measured(self._on_timer))
+        self._nursery: trio.Nursery
+        """Is set by :meth:`run`, before the timer starts."""
         if is_restart:
             bus.publish(IsolationEnded(now, at=now))
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled."""
         async with trio.open_nursery() as nursery:
+            self._nursery = nursery
             self._bus.post(self._machine.snapshot())
             nursery.start_soon(self._read_inbox, name="rpcnet detector inbox")
-            nursery.start_soon(self._run_timer, name="rpcnet detector timer")
+            nursery.start_soon(self._timer.run, name="rpcnet detector timer")
             task_status.started()
 
     @enable_ki_protection
@@ -108,28 +112,42 @@ class FailureDetectorTask:
             else:
                 resulting_events += self._machine.handle(event, now)
             event = self._mailbox.get_nowait()
-        self._publish(resulting_events)
+        self._bus.publish(*resulting_events)
+        self._timer.rearm()
+
+    def _on_timer(self, now: float) -> None:
+        """Run the machine's timers that are due, and then the tick if it is due."""
+        lateness = now - self._tick_at  # Negative if a timer is due before the tick.
+        due = self._machine.next_timer()
+        if due is not None and now >= due:
+            self._bus.publish(*self._machine.on_timer(now))
+        if lateness > self._tick_interval:
+            self._has_late_tick = True
+            self._nursery.start_soon(self._tick_late, lateness, name="rpcnet detector late tick")
+        elif lateness >= 0.0:
+            self._tick(lateness, now)
 
     @enable_ki_protection
-    async def _run_timer(self) -> None:
-        on_timer = self._bus.membership_time.measured(self._on_timer)
-        on_tick = self._bus.membership_time.measured(self._on_tick)
-        while True:
-            with trio.CancelScope(deadline=self._due()) as self._sleeping:
-                await trio.sleep_forever()
-            self._sleeping = None
-            lateness = trio.current_time() - self._tick_at  # Negative if a timer is due before the tick.
-            on_timer()
-            if lateness > self._tick_interval:
-                # A handler may have blocked the loop. Wait two iterations of the scheduler for its name: the RPC server
-                # publishes the name in the first, and `_read_inbox` reads it in the second.
-                await trio.lowlevel.checkpoint()
-                await trio.lowlevel.checkpoint()
-            if lateness >= 0.0:
-                on_tick(lateness)
+    async def _tick_late(self, lateness: float) -> None:
+        """Tick after two iterations of the scheduler, because a handler may have blocked the loop.
 
-    def _due(self) -> float:
+        The RPC server publishes the handler's name in the first iteration, in which this task starts. ``_read_inbox``
+        reads the name in the second.
+        """
+        await trio.lowlevel.checkpoint()
+        self._bus.membership_time.measured(self._tick)(lateness, trio.current_time())
+        self._has_late_tick = False
+        self._timer.rearm()
+
+    def _tick(self, lateness: float, now: float) -> None:
+        events = self._machine.on_tick(lateness, now)
+        self._schedule_tick(now)
+        self._bus.publish(*events)
+
+    def _due(self) -> float | None:
         """Return when the machine's next timer or the next tick is due. Move the tick if its interval has changed."""
+        if self._has_late_tick:
+            return None
         if self._machine.is_calm is not self._was_calm_when_scheduled:
             # A tick that is already late is not moved, so that its delay is still measured.
             now = trio.current_time()
@@ -138,18 +156,6 @@ class FailureDetectorTask:
         timer = self._machine.next_timer()
         return self._tick_at if timer is None else min(self._tick_at, timer)
 
-    def _on_timer(self) -> None:
-        now = trio.current_time()
-        due = self._machine.next_timer()
-        if due is not None and now >= due:
-            self._publish(self._machine.on_timer(now))
-
-    def _on_tick(self, lateness: float) -> None:
-        now = trio.current_time()
-        events = self._machine.on_tick(lateness, now)
-        self._schedule_tick(now)
-        self._publish(events)
-
     def _schedule_tick(self, now: float) -> None:
         """Choose the time of the next tick, aligned with the regular probes, and tell the machine to expect it."""
         self._was_calm_when_scheduled = self._machine.is_calm
@@ -157,11 +163,3 @@ class FailureDetectorTask:
         self._wake_ups.start = self._machine.period_at
         self._tick_at = self._wake_ups.next(interval, now)
         self._machine.expect_tick(self._tick_at)
-
-    def _publish(self, events: list[ClusterEvent]) -> None:
-        """Publish the events of the machine, and move the wake-up of the timer loop if its due time has changed."""
-        self._bus.publish(*events)
-        if self._sleeping is not None:
-            due = self._due()
-            if abs(due - self._sleeping.deadline) > _SLACK:
-                self._sleeping.deadline = due

@@ -92,6 +92,7 @@ from rpcnet._core.signals import (
     UpdateRecord,
 )
 from rpcnet._core.timers import earlier
+from rpcnet._net.host_loop import periodic_timer
 from rpcnet._net.membership_port import (
     Accepts,
     Inbound,
@@ -101,7 +102,6 @@ from rpcnet._net.membership_port import (
     ReceivedRefusal,
 )
 from rpcnet._net.rpc.server_session import StateRequest
-from rpcnet._net.udp.deadline_timer import DeadlineTimer
 from rpcnet.config import NodeConfig
 from rpcnet.errors import NameConflict, RpcNetError
 from rpcnet.events import (
@@ -216,7 +216,7 @@ class MembershipTask:
         if (load := bus.latest(LoadChanged)) is not None:
             self._swim.loads.set_own(load.load, now)
         self._watch = PartitionWatch(bus=bus, swim=self._swim, config=config, rearm=self._after_lease_request)
-        self._timer = DeadlineTimer(self._next_timer, bus.membership_time.measured(self._on_timer))
+        self._timer = periodic_timer(self._next_timer, bus.membership_time.measured(self._on_timer))
         self._receive_measured = bus.membership_time.measured(self._receive)
         """:meth:`_receive`, wrapped so that its CPU time is counted in the node's statistics."""
         self._proof_messages: list[tuple[AskProof | ProofAnswer, str]] = []
