@@ -171,6 +171,10 @@ class PortPump(Corkable):
     __slots__ = ("_port", "_quic", "_quic_dirty", "_timer", "_writers")  # Slots make the busiest attributes faster.
 
     busy: bool
+    flushed_at: float = -math.inf
+    """When QUIC's output was last sent. Data in either direction causes output, because QUIC acknowledges it."""
+    on_flush: Callable[[], None] | None = None
+    """Called whenever ``flushed_at`` is set. None while nobody waits for that, which saves each flush a call."""
 
     def __init__(
         self,
@@ -506,9 +510,13 @@ class PortPump(Corkable):
         """
         if self._writers or self._quic_dirty:
             return False
-        if not self._quic.send_at_once(link, stream_id, data, self.clock.current_time()):
+        now = self.clock.current_time()
+        if not self._quic.send_at_once(link, stream_id, data, now):
             return False
         self._flushes += 1
+        self.flushed_at = now
+        if self.on_flush is not None:
+            self.on_flush()
         if self._quic.next_due < self._timer.at:
             self._timer.rearm()
         return True
@@ -534,6 +542,9 @@ class PortPump(Corkable):
                 link.send(stream_id, data)
             self.busy = was_busy
         self._flushes += 1
+        self.flushed_at = now
+        if self.on_flush is not None:
+            self.on_flush()
         if self._quic_dirty:
             self._quic_dirty = False
             quic.flush(now)

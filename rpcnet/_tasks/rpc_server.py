@@ -196,7 +196,7 @@ class RpcServerTask:
     async def _observe(self, dispatcher: Dispatcher) -> None:
         """Measure this node's load and publish its changes. Report on the peers once per probe interval.
 
-        The load is measured more often while there is work, and not at all while there are no connections. The same
+        The load is measured more often while there is work, and not at all while the connections are quiet. The same
         loop also looks for running calls whose callers have died, so that this check needs no wake-ups of its own.
         """
         calls = self._endpoint.calls
@@ -224,9 +224,11 @@ class RpcServerTask:
 
             if now >= report_at:
                 self._report_peers(now)
-                is_idle = not (calls.active or meter.load or self._endpoint.is_used)
-                if is_idle:  # There are no connections, and so nothing to observe. The process need not wake up.
+                is_idle = not (meter.load or self._endpoint.is_used)
+                if is_idle:  # There is nothing to observe until the next traffic. The process need not wake up.
                     await self._endpoint.wait_used()
+                    # The call that has ended the wait may have blocked the loop before this task could run.
+                    dispatcher.calls.watch.on_late_timer(self._endpoint.woken_at)
                     meter = LoadMeter(trio.current_time())
                 report_at = self._next_report()
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import ctypes
 import functools
 import itertools
 import signal
@@ -20,6 +21,7 @@ from pyfakefs.fake_filesystem_unittest import Patcher
 import rpcnet
 import rpcnet.ext.sync
 from rpcnet._handlers.serving_loop import run_serving
+from rpcnet._net import endpoint
 from rpcnet._net.callback_loop import current_callback_loop, run_with_callbacks
 from rpcnet._net.thread_calls import serve_threads_in_task
 from rpcnet._util.concurrency.latch import Latch
@@ -82,6 +84,30 @@ def test_plain_handlers_and_blocking_callers_take_no_turns_of_trio():
             return await trio.to_thread.run_sync(call, server.address)
 
     assert run_with_callbacks(main) < 200  # timers take some
+
+
+@pytest.mark.slow
+@in_both_loops
+def test_a_thread_that_holds_the_gil_is_named_although_the_server_was_quiet(run, monkeypatch, caplog):
+    @rpcnet.service(name="hog")
+    class Hog:
+        @rpcnet.rpc
+        def crunch(self) -> None:
+            ctypes.PyDLL(None).usleep(600_000)  # `PyDLL` keeps the GIL
+
+    async def main():
+        async with (
+            rpcnet.Server(bind="127.0.0.1:0", services=[Hog()], config=rpcnet.RpcConfig(blocked_warning=0.3)) as server,
+            rpcnet.connect(server.address) as client,
+        ):
+            while server._running.endpoint.calls.on_accept is None:  # noqa: ASYNC110 - resting has no event
+                await trio.sleep(0.05)
+            await client.stub(Hog, timeout=60).crunch()
+            await trio.sleep(0.2)  # A timer that was set earlier fires before this one.
+
+    monkeypatch.setattr(endpoint, "_QUIET_AFTER", 0.1)
+    run(main)
+    assert "hog.crunch ran in a thread while the event loop stood still" in caplog.text
 
 
 @pytest.mark.medium

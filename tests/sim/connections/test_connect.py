@@ -388,6 +388,28 @@ def test_a_silent_server_is_abandoned_after_the_silence_timeout() -> None:
 
 
 @pytest.mark.medium
+def test_the_first_call_on_a_quiet_connection_notices_a_silent_server_as_soon_as_any_other() -> None:
+    def seconds_to_notice(quiet_for: float) -> float:
+        async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
+            await serve(nursery, cluster, bind=ADDRESS)
+            async with rpcnet.connect(ADDRESS, security=cluster.security) as connection:
+                await connection.stub(Work).who()
+                await trio.sleep(quiet_for)
+                cluster.partition(parse_address(connection._parts.endpoint.address)[0], "10.9.9.9")
+                begun = trio.current_time()
+                with pytest.raises(rpcnet.Unavailable, match="no sign of life for 10 s"):
+                    await connection.stub(Work).once("key", 100.0)
+                seconds.append(trio.current_time() - begun)
+
+        seconds: list[float] = []
+        play(scenario)
+        return seconds[0]
+
+    # The server is checked every 2.5 seconds, so the first of the four checks comes after 2 and after 0.5 seconds.
+    assert [seconds_to_notice(20.5), seconds_to_notice(22.0)] == pytest.approx([9.5, 8.0], abs=0.3)
+
+
+@pytest.mark.medium
 def test_calls_end_soon_after_the_process_of_their_server_was_killed() -> None:
     async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
         [node] = await cluster.start(1, services=lambda name: [Work(name)])

@@ -9,6 +9,7 @@ from collections import Counter
 import pytest
 import trio
 import trio.testing
+from _world import Work
 
 from rpcnet._core.membership.exchanges import ReceivedRecord
 from rpcnet._core.membership.members import FIRST_EPOCH, MemberRecord, Vitals, node_id_of
@@ -21,19 +22,23 @@ pytestmark = pytest.mark.medium
 
 MOST_STEPS = 9.0
 """Per node and second: two datagrams, one probe, three events between tasks, and the regular work of all tasks."""
+MOST_WAKE_UPS = 4.7
+"""Per node and second: a probe, its answer, another node's ping, a tick, and rarer timers."""
 MOST_BYTES = 2000
 N_MEMBERS = 1000
 
 
 class Steps(trio.abc.Instrument):
-    """Counts how often tasks of nodes run."""
+    """Counts how often tasks of nodes run, and records when."""
 
     def __init__(self) -> None:
         self.by_name: Counter[str] = Counter()
+        self.moments: set[float] = set()
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         if task.name.startswith("rpcnet "):
             self.by_name[task.name] += 1
+            self.moments.add(trio.current_time())
 
 
 def test_an_idle_node_rarely_wakes_up() -> None:
@@ -49,21 +54,26 @@ def test_an_idle_node_rarely_wakes_up() -> None:
     run(scenario, seed=1)
 
 
-@pytest.mark.slow
-def test_connections_are_watched_only_while_there_are_any() -> None:
-    async def watching() -> set[str]:
+def test_quiet_connections_cost_no_wake_ups_and_are_watched_again_with_the_next_call() -> None:
+    async def steps_during(seconds: float) -> Steps:
         steps = Steps()
         trio.lowlevel.add_instrument(steps)
-        await trio.sleep(10)
+        await trio.sleep(seconds)
         trio.lowlevel.remove_instrument(steps)
-        return steps.by_name.keys() & watchers
+        return steps
 
     async def scenario(cluster: SimulatedCluster) -> None:
-        one, other = await cluster.start(2)
-        await trio.sleep(150)
-        assert await watching() == set()
-        await one.node._running.endpoint.connect(other.node.address)
-        assert await watching() == watchers
+        one, other = await cluster.start(2, services=lambda name: [Work(name)])
+        await cluster.converged()
+        work = one.node.stub(Work, node=other.name)
+        await work.who()
+        await trio.sleep(10)
+        quiet = await steps_during(10)
+        assert any(one.node._running.endpoint.sessions())
+        assert not quiet.by_name.keys() & watchers
+        assert 2 * 10 * 2 <= len(quiet.moments) < 2 * 10 * MOST_WAKE_UPS
+        await work.who()
+        assert (await steps_during(3)).by_name.keys() >= watchers
 
     watchers = {"rpcnet peers and load", "rpcnet liveness checks"}
     run(scenario, seed=1)
