@@ -42,7 +42,9 @@ def require_chromium() -> str:
 
 
 @contextmanager
-def opened(chromium: str, url: str, size: ViewportSize = DESK, statuses: str = "40[01]") -> Iterator[Page]:
+def opened(
+    chromium: str, url: str, size: ViewportSize = DESK, statuses: str = "40[01]", path: str = ""
+) -> Iterator[Page]:
     """Open a page; errors on the page, requests to other hosts and errors with other ``statuses`` fail the test."""
     expect.set_options(timeout=PATIENCE)
     with sync_playwright() as driver:
@@ -54,8 +56,9 @@ def opened(chromium: str, url: str, size: ViewportSize = DESK, statuses: str = "
         complaints: list[str] = []
         page.on("console", lambda message: complaints.append(message.text))
         page.on("pageerror", lambda error: complaints.append(str(error)))
-        page.on("request", lambda request: None if request.url.startswith(url) else complaints.append(request.url))
-        page.goto(url)
+        own = (url, f"blob:{url}", "data:")
+        page.on("request", lambda request: None if request.url.startswith(own) else complaints.append(request.url))
+        page.goto(url + path)
         yield page
         browser.close()
     # Refusals are as they should be. Chromium's advice about reading pixels concerns a test, and not the page.

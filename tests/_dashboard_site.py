@@ -19,7 +19,9 @@ SECRET = bytes(range(32)).hex()
 class Site(ExitStack):
     """Starts processes, and kills them at the end of its block. ``prefix`` runs a command on another host."""
 
-    def start(self, *words: str, prefix: Sequence[str] = (), code: Path | None = None) -> subprocess.Popen[str]:
+    def start(
+        self, *words: str, prefix: Sequence[str] = (), code: Path | None = None, stderr: int | None = None
+    ) -> subprocess.Popen[str]:
         """Start Python. ``code`` is the folder of another version of rpcnet."""
         environment = {**os.environ, "RPCNET_SECRET": SECRET}
         if code is not None:
@@ -27,7 +29,7 @@ class Site(ExitStack):
         command = [*prefix, sys.executable, *words]
         folder = Path(__file__).parent
         process = self.enter_context(
-            subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True)
+            subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=stderr, text=True)
         )
         self.callback(process.kill)
         return process
@@ -35,7 +37,9 @@ class Site(ExitStack):
     def node(self, name, address, seeds=(), *options, **where):
         words = [f"--name={name}", f"--bind={address}", *(f"--seed={seed}" for seed in seeds), *options]
         process = self.start("-m", "rpcnet", "run", "_shop_app:Shop", *words, **where)
-        assert process.stdout.readline().startswith("ready:")
+        while "starting" in (line := process.stdout.readline()):
+            pass  # only on a slow machine
+        assert line.startswith("ready:"), line
         return process
 
     def caller(self, seed, methods, *, interval=0.1, timeout=600.0, **where):
@@ -43,8 +47,10 @@ class Site(ExitStack):
 
     def dashboard(self, *options, **where):
         """Start the dashboard, and return its URL."""
-        process = self.start("-m", "rpcnet", "dashboard", "--bind=127.0.0.1:0", *options, **where)
-        return process.stdout.readline().split()[0]
+        return self.dashboard_process(*options, **where).stdout.readline().split()[0]
+
+    def dashboard_process(self, *options, **where):
+        return self.start("-m", "rpcnet", "dashboard", "--bind=127.0.0.1:0", *options, **where)
 
 
 def check_layout(page: Page, state: str) -> None:

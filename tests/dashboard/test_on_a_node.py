@@ -14,6 +14,7 @@ from click.testing import CliRunner
 import rpcnet
 from rpcnet._dashboard.server import TOKEN_VARIABLE
 from rpcnet.cli.app import app
+from rpcnet.testing import local_cluster
 
 
 @pytest.fixture(autouse=True)
@@ -64,6 +65,14 @@ async def test_a_node_does_not_start_if_its_dashboard_cannot() -> None:
 def test_the_command_checks_the_token_before_it_connects() -> None:
     told = CliRunner().invoke(app, ["dashboard", "--bind", "0.0.0.0:8400"])
     assert (told.exit_code, TOKEN_VARIABLE in told.stderr) == (2, True)
+
+
+@pytest.mark.medium
+def test_the_command_does_not_wait_for_a_node_that_rejects_its_secret() -> None:
+    with local_cluster(1, security=rpcnet.Security.shared_secret(bytes(range(32)).hex())) as cluster:
+        told = CliRunner().invoke(app, ["dashboard", "--bind=127.0.0.1:0", f"--node={cluster.addresses[0]}"])
+    assert told.exit_code != 0
+    assert "both sides need the same RPCNET_SECRET" in told.stderr
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """What a browser shows while real nodes die, hang, drain and return."""
 
 import re
+import subprocess
 import sys
 from contextlib import ExitStack, suppress
 
@@ -192,3 +193,47 @@ def test_a_worker_process_that_is_blocked_by_its_only_call_is_not_ready(site):
     expect(page.locator("#pools")).to_contain_text("1 of 2 ready, 1 blocked")
     expect(page.locator("#verdict")).to_have_text("Worker processes of _shop_app:Shop: 1 blocked.")
     check_layout(page, "worker")
+
+
+@pytest.mark.release
+def test_the_dashboard_starts_while_its_node_is_down(site):
+    first, second = free_address(), free_address()
+    waiting = site.dashboard_process(f"--node={first}", stderr=subprocess.PIPE)
+    url, _, problem = waiting.stderr.readline().partition(" waits: ")
+    assert first in problem
+    page = site.enter_context(opened(require_chromium(), url))
+    expect(page.locator("#verdict")).to_have_text("No node can be reached.")
+    expect(page.locator("#reason")).to_contain_text(first)
+    a = site.node("a", first)
+    assert waiting.stdout.readline() == f"{url} shows the cluster as a sees it\n"
+    expect(page.locator("#detail")).to_have_text("The only member answers.")
+
+    site.node("b", second, [first])
+    a.terminate()
+    a.wait()
+    for node in (first, "a", "forgotten"):
+        with_seed = site.dashboard_process(f"--node={node}", f"--seed={second}", stderr=subprocess.STDOUT)
+        assert with_seed.stdout.readline().endswith(" shows the cluster as b sees it\n")
+        with_seed.kill()
+
+
+@pytest.mark.release
+def test_the_page_of_the_gateway_keeps_its_token_and_waits_for_a_node_with_an_exposed_method(site, monkeypatch):
+    pytest.importorskip("httptools")
+    token = "correct-horse-battery"
+    monkeypatch.setenv("RPCNET_GATEWAY_TOKEN", token)
+    seed = free_address()
+    options = (f"--seed={seed}", "--bind=127.0.0.1:0", "--expose=Shop")
+    gateway = site.start("-m", "rpcnet", "gateway", *options, stderr=subprocess.STDOUT)
+    url = next(line for line in gateway.stdout if " waits: " in line).split()[0]
+    page = site.enter_context(opened(require_chromium(), url, statuses="401|503", path="/docs"))
+    page.get_by_label("Token").fill(token)
+    page.keyboard.press("Enter")
+    heading = page.get_by_role("heading", name="Waiting for the API")
+    expect(heading).to_be_visible()
+    expect(page.get_by_role("alert")).to_have_text("the service is unavailable")
+    site.start("-m", "rpcnet", "agent", "--name=a", f"--bind={seed}")
+    expect(page.get_by_role("alert")).to_have_text("no node serves an exposed method")
+    site.node("b", free_address(), [seed])
+    expect(page.get_by_text("/Shop/price")).to_be_visible()
+    expect(heading).to_be_hidden()

@@ -6,6 +6,8 @@ The rules of this file:
 * A browser cannot send a token when it opens a page, and so gets 401 from a gateway with a token. The body of that
   response is this page too. The page reveals nothing, because it is the same for every gateway. Its script asks for the
   token, and then uses it to fetch the OpenAPI document and the files of Swagger UI.
+* The document comes from the nodes. While the gateway has no node, or none with an exposed method, the page says so and
+  keeps trying. It does the same while the gateway itself is overloaded or cannot be reached.
 """
 
 from __future__ import annotations
@@ -30,7 +32,11 @@ _TYPES = {"swagger-ui-bundle.js": "text/javascript", "swagger-ui.css": "text/css
 PATHS = frozenset({*PAGES, *(f"{PAGE}/{name}" for name in _TYPES)})
 
 _SCRIPT = """
-const form = document.querySelector("form"), note = document.querySelector("p");
+const form = document.querySelector("form"), note = document.querySelector("[role=alert]");
+const waiting = document.querySelector("#waiting");
+const RETRY_MILLISECONDS = 2000;
+const TEMPORARY = [429, 502, 503, 504];
+let retry;
 // All URLs are relative to the page, so its own URL must not end with a slash.
 history.replaceState(null, "", location.pathname.replace(/[/]$/, "") + location.search + location.hash);
 
@@ -38,16 +44,25 @@ history.replaceState(null, "", location.pathname.replace(/[/]$/, "") + location.
 const withItems = (_, schema) =>
   Array.isArray(schema?.prefixItems) && !schema.items ? { ...schema, items: { anyOf: schema.prefixItems } } : schema;
 
+// A failure that may pass by itself.
+class NotYet extends Error {}
+
+async function get(path, token) {
+  const request = new Request(path, { headers: token ? { authorization: `Bearer ${token}` } : {} });
+  const response = await fetch(request).catch(() => { throw new NotYet("the gateway cannot be reached"); });
+  form.hidden = response.status !== 401;
+  if (response.ok) return response;
+  // The error of a proxy is not JSON.
+  const { message = `HTTP status ${response.status}` } = await response.json().catch(() => ({}));
+  if (TEMPORARY.includes(response.status)) throw new NotYet(message);
+  throw new Error(token || form.hidden ? message : "");  // Nobody has entered a wrong token yet.
+}
+
 async function load(token) {
-  const headers = token ? { authorization: `Bearer ${token}` } : {};
-  const paths = ["openapi.json", "docs/swagger-ui.css", "docs/swagger-ui-bundle.js"];
-  const responses = await Promise.all(paths.map((path) => fetch(path, { headers })));
-  const failed = responses.find((response) => !response.ok);
-  form.hidden = failed?.status !== 401;
-  note.textContent = failed && (token || form.hidden) ? (await failed.json()).message : "";
-  if (failed) return;
-  const [text, style, script] = await Promise.all([responses[0].text(), responses[1].blob(), responses[2].blob()]);
-  const spec = JSON.parse(text, withItems);
+  const spec = JSON.parse(await (await get("openapi.json", token)).text(), withItems);
+  if (!Object.keys(spec.paths).length) throw new NotYet("no node serves an exposed method");
+  const files = ["docs/swagger-ui.css", "docs/swagger-ui-bundle.js"];
+  const [style, script] = await Promise.all(files.map(async (path) => (await get(path, token)).blob()));
   const add = (name, attributes) => document.head.append(Object.assign(document.createElement(name), attributes));
   add("link", { rel: "stylesheet", href: URL.createObjectURL(style) });
   await new Promise((onload) => add("script", { src: URL.createObjectURL(script), onload }));
@@ -56,7 +71,14 @@ async function load(token) {
   });
 }
 
-const start = (token) => load(token).catch((error) => { note.textContent = error.message; });
+async function start(token) {
+  clearTimeout(retry);
+  const error = await load(token).catch((error) => error);
+  note.textContent = error?.message ?? "";
+  waiting.hidden = !(error instanceof NotYet);
+  if (error instanceof NotYet) retry = setTimeout(start, RETRY_MILLISECONDS, token);
+}
+
 form.onsubmit = (event) => { event.preventDefault(); start(form.token.value.trim()); };
 start("");
 """
@@ -70,7 +92,11 @@ _HTML = f"""<!doctype html>
   <label>Token <input name="token" autocomplete="off" style="-webkit-text-security: disc" required autofocus></label>
   <button>Open</button>
 </form>
-<p role="alert"></p>
+<section id="waiting" style="font-family: sans-serif" hidden>
+  <h1>Waiting for the API</h1>
+  <p>This page keeps trying, and shows the methods as soon as a node serves them.</p>
+</section>
+<p role="alert" style="font-family: sans-serif"></p>
 <main></main>
 <script>{_SCRIPT}</script>
 </html>
