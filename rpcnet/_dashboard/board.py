@@ -14,6 +14,11 @@ The rules of this file:
 * While the members cannot be read, ``cluster`` has a ``problem``, and the page marks the members with their age.
 * Events are lost while no node can be reached, and while the dashboard changes to another node. So the board compares
   the members with the events that it has, and adds an event for each departure that it has missed.
+* Nodes keep no history of events. So the first list of members becomes a note that earlier events are unknown, and an
+  event for each member that is listed as gone. The other members get no event: a node only knows since when it has
+  seen them alive, and that is not when they joined.
+* Pages sort events by time, but the computed time of an event includes its delay in the network. So an event is never
+  dated before an earlier event of the same stream, or about the same member.
 """
 
 from __future__ import annotations
@@ -44,7 +49,7 @@ SERVICE_MEMORY = 3600.0
 _SAME_MOMENT = 2.0
 """Seconds by which two times may differ and still count as the same moment.
 
-The time of an event and the start of a member's state are computed from an age, so they include the report's delay.
+The start of a member's state is computed from an age, so it includes the report's delay.
 """
 _AFTER_OUTAGE = 30.0
 """Seconds after an outage in which a member that turns out to be gone counts as lost in that outage."""
@@ -77,7 +82,7 @@ class _Joined:
 
     name: str
     boot_id: int | None
-    """Changes when the member restarts."""
+    """Changes when the member restarts. None if the member is only known from the first list of members."""
     was_absent: bool = False
     """Whether the member was not present in the latest list of members."""
 
@@ -111,7 +116,7 @@ class Board:
     _joined: dict[str, _Joined] = attrs.field(factory=dict, init=False)
     """The members that have joined, and have not failed or left since, by their ids."""
     _last_event_at: float = attrs.field(default=-math.inf, init=False)
-    """The time of the event that has arrived last."""
+    """The time of the latest event of the current stream."""
     _lost_contact_at: float = attrs.field(default=-math.inf, init=False)
     """When the latest series of failed attempts to read the members began."""
     _without_contact_at: float = attrs.field(default=-math.inf, init=False)
@@ -147,8 +152,10 @@ class Board:
         """
         if self.cluster.get("problem") is not None and self.read_at is not None:
             self._add_event("ContactRestored", now)
-        self.read_at = now
         current = {member.id: member for member in members}
+        if self.read_at is None:
+            self._begin_history(current.values(), now)
+        self.read_at = now
         for gone in [node_id for node_id in self.members if node_id not in current]:
             del self.members[gone]
             self._next_change()  # No part stores this number. It only makes the readers look for members that are gone.
@@ -161,6 +168,18 @@ class Board:
             if member.state is not NodeState.LEFT:
                 self._served_at.update(dict.fromkeys(member.services, now))
         self._update_services(now)
+
+    def _begin_history(self, members: Iterable[MemberReport], now: float) -> None:
+        """Add what the first list of members says about the past."""
+        for member in sorted(members, key=lambda member: -member.age):
+            if member.state in _DEPARTURES:
+                self._add_event(_DEPARTURES[member.state], now - member.age, member.id, member.name)
+            else:
+                self._joined[member.id] = _Joined(member.name, boot_id=None)
+        detail = "Earlier events are unknown"
+        if self.events:
+            detail += ", except for departures, which are dated by when the asked node learnt of them"
+        self._add_event("WatchBegan", now, detail=detail)
 
     def _add_missed_departures(self, current: Mapping[str, MemberReport], now: float) -> None:
         """Add an event for each member that is gone without one. The second list decides, since events can be late."""
@@ -227,40 +246,41 @@ class Board:
         load = self.calls.load_of(member)
         return [phi, load, rounded(member.rtt), *(no_figures if rates is None else rates.row())]
 
-    def knows(self, event: EventReport) -> bool:
-        """Return whether an event is a ``NodeJoined`` that the board already has.
+    def begin_stream(self) -> None:
+        """Prepare for a new stream of events, whose first events may be older than those of the previous stream."""
+        self._last_event_at = -math.inf
 
-        Each new stream of events begins with a ``NodeJoined`` for every member, so a reconnect would repeat them.
-        """
-        node = _node_of(event)
-        joined = self._joined.get(node.get("id", ""))
-        if event.kind != "NodeJoined" or joined is None:
-            return False
-        # If the board shows the member as gone, then the event is news: the member has come back.
-        return joined.boot_id == node.get("boot_id") and not joined.was_absent
-
-    def take_event(self, event: EventReport, now: float) -> None:
-        """Add an event."""
+    def take_event(self, event: EventReport, now: float) -> bool:
+        """Add the next event of the current stream, unless the board has it already. Return whether it was added."""
         node = _node_of(event)
         node_id = node.get("id", "")
-        time = now - event.age
-        # Events arrive in their true order, but pages sort them by time. Different delays must not swap two of them.
-        if time < self._last_event_at < time + _SAME_MOMENT:
-            time = self._last_event_at
+        # Each new stream begins with a `NodeJoined` for every member, which is only news if the member has come back.
+        joined = self._joined.get(node_id)
+        if event.kind == "NodeJoined" and joined is not None:
+            is_same_run = joined.boot_id in (None, node.get("boot_id"))
+            if is_same_run and not joined.was_absent:
+                joined.boot_id = node.get("boot_id")
+                return False
+
+        time = max(now - event.age, self._last_event_at)
         self._last_event_at = time
-        if event.kind == "NodeJoined" and node_id in self._joined:
-            self._add_loss(node_id, self._joined[node_id], time)  # Its departure was missed.
+        if event.kind == "NodeJoined" and joined is not None:
+            self._add_loss(node_id, joined, time)  # Its departure was missed.
         if event.kind in ("NodeJoined", "NodeRecovered", "NodeReplaced"):
             self._joined[node_id] = _Joined(node.get("name", ""), node.get("boot_id"))
         elif event.kind in ("NodeFailed", "NodeLeft", "NodeReaped"):
             self._joined.pop(node_id, None)
         self._add_event(event.kind, time, node_id, node.get("name", ""), text=event.text, detail=detail_of(event))
+        return True
 
     def _add_event(
         self, kind: str, time: float, node_id: str = "", name: str = "", *, text: str = "", detail: str = ""
     ) -> None:
+        if node_id:
+            time = max([time, *(event["time"] for _, event in self.events if event["node"] == node_id)])
+        number = self._next_change()
         data = {"kind": kind, "time": round(time, 3), "node": node_id, "name": name, "text": text, "detail": detail}
-        self.events.append((self._next_change(), data))
+        self.events.append((number, {"number": number, **data}))
 
     def sample(self, now: float) -> None:
         """Add a sample of the current call rates: of all calls, of the busiest services, and of the worst methods."""

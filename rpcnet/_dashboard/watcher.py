@@ -113,16 +113,21 @@ class Watcher:
             nursery.start_soon(self._poll_members)
             nursery.start_soon(self._poll_workers)
 
+    async def _wait_for_members(self) -> None:
+        """Wait until the members have been read once."""
+        while self.board.read_at is None:
+            await self.wait_changed()
+
     async def _listen(self) -> None:
         """Add the cluster's events to the board. If the stream ends or fails, open another."""
+        await self._wait_for_members()  # They tell the board which of the first events are no news.
         while True:
+            self.board.begin_stream()
             self._listening = trio.CancelScope()
             with _logged_failures("tells no events"), self._listening:
                 async with self.source.here().events() as events:
                     async for event in events:
-                        # Each new stream begins with a `NodeJoined` for every member, which must not be shown twice.
-                        if not self.board.knows(event):
-                            self.board.take_event(event, _time_of_day())
+                        if self.board.take_event(event, _time_of_day()):
                             self._happened.set()
                             self._wake_pages()
             await trio.sleep(_MEMBERS_INTERVAL)
@@ -186,8 +191,7 @@ class Watcher:
 
     async def _poll_workers(self) -> None:
         """Ask the nodes about their calls at intervals, and add a point to the charts each time."""
-        while self.board.read_at is None:
-            await self.wait_changed()
+        await self._wait_for_members()
         while True:
             workers = self._alive(has_services=True)[:MOST_WORKERS]
             others = self._alive(has_services=False)

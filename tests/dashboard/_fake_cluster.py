@@ -78,9 +78,9 @@ class World:
         self.members[node_id] = member
         self.tell(kind, node_id, f"{kind} {name}{words}")
 
-    def tell(self, kind: str, node_id: str | None, text: str) -> None:
+    def tell(self, kind: str, node_id: str | None, text: str, age: float = 0.0) -> None:
         fields = {"node": {"id": node_id, "name": self.members[node_id].name}} if node_id else {}
-        event = EventReport(kind, 0.0, text, fields)
+        event = EventReport(kind, age, text, fields)
         self.past.append((trio.current_time(), event))
         for reader in self.readers:
             reader.send_nowait(event)

@@ -81,18 +81,17 @@ def test_a_slow_page_gets_only_the_latest_state() -> None:
     assert {event["time"] for event in news["events"]} == {NOON - 1}
 
 
-def test_an_existing_member_is_announced_once() -> None:
+def test_a_join_is_only_news_if_the_member_was_gone() -> None:
     board = Board()
     joined, failed = (EventReport(kind, 0.0, "", {"node": {"id": "1"}}) for kind in ("NodeJoined", "NodeFailed"))
     board.take_members([ALIVE], NOON)
-    assert not board.knows(joined)
-    board.take_event(joined, NOON)
-    assert board.knows(joined)
+    assert not board.take_event(joined, NOON)  # it was there before the dashboard
     board.take_members([attrs.evolve(ALIVE, state=NodeState.FAILED)], NOON)
-    assert not board.knows(joined)  # it has returned, although its failure was never reported
+    assert board.take_event(joined, NOON)  # it has returned, although its failure was never reported
+    assert not board.take_event(joined, NOON)
     board.take_members([ALIVE], NOON)
     board.take_event(failed, NOON)
-    assert not board.knows(joined)
+    assert board.take_event(joined, NOON)
 
 
 def test_call_rates_follow_from_two_readings() -> None:
@@ -167,19 +166,19 @@ def test_an_outage_and_the_departures_that_it_has_hidden_become_events() -> None
     for seconds in (20, 21, 22):
         board.take_members([OTHER, attrs.evolve(third, state=NodeState.LEFT)], NOON + seconds)
         board.take_cluster({"problem": None})
-        if not board.knows(joined(OTHER, 2)):
-            board.take_event(joined(OTHER, 2), NOON + seconds)
+        board.take_event(joined(OTHER, 2), NOON + seconds)
     assert told(board) == ["ContactLost", "ContactRestored", "NodeLost b", "NodeJoined b", "NodeLost a", "NodeLeft c"]
 
 
 def test_a_failure_is_told_once_even_if_its_event_is_later_than_the_members() -> None:
     board = Board()
     failed = attrs.evolve(ALIVE, state=NodeState.FAILED)
+    board.take_members([], NOON)
     board.take_event(joined(ALIVE, 1), NOON)
     board.take_members([failed], NOON)
     board.take_event(attrs.evolve(joined(ALIVE, 1), kind="NodeFailed"), NOON)
     board.take_members([failed], NOON + 1)
-    assert told(board) == ["NodeJoined a", "NodeFailed a"]
+    assert told(board) == ["WatchBegan", "NodeJoined a", "NodeFailed a"]
 
 
 def listed(board: Board) -> list[tuple[str, float]]:
@@ -188,17 +187,20 @@ def listed(board: Board) -> list[tuple[str, float]]:
     return [(event["kind"], event["time"]) for event in events]
 
 
-@pytest.mark.parametrize("delay", [0.005, 1.5])
+@pytest.mark.parametrize("delay", [0.005, 1.5, 30])
 def test_events_keep_their_order_if_the_first_one_was_delayed_on_its_way(delay: float) -> None:
     board = Board()
-    for kind, age in ("NodeSuspected", 0.0), ("NodeFailed", delay - 0.001), ("NodeRecovered", delay - 0.002):
-        board.take_event(attrs.evolve(joined(ALIVE, 1), kind=kind, age=age), NOON + delay)
-    assert [kind for kind, _ in listed(board)] == ["NodeSuspected", "NodeFailed", "NodeRecovered"]
+    board.take_event(attrs.evolve(joined(ALIVE, 1), kind="NodeFailed"), NOON + delay)
+    board.take_event(EventReport("PartitionDetected", delay - 0.001, "", {}), NOON + delay)
+    board.begin_stream()
+    board.take_event(attrs.evolve(joined(ALIVE, 1), age=delay - 0.002), NOON + delay)
+    assert [kind for kind, _ in listed(board)] == ["NodeFailed", "PartitionDetected", "NodeJoined"]
 
 
 def test_an_old_event_from_a_new_stream_keeps_its_time() -> None:
     board = Board()
     board.take_event(attrs.evolve(joined(ALIVE, 1), kind="NodeFailed"), NOON)
+    board.begin_stream()
     board.take_event(attrs.evolve(joined(OTHER, 1), age=60.0), NOON + 5)
     assert listed(board) == [("NodeJoined", NOON - 55), ("NodeFailed", NOON)]
 

@@ -75,6 +75,7 @@ async def test_the_page_shows_joining_suspected_and_failed_members(chromium: str
     def see(page: Page) -> None:
         verdict, table, events = page.locator("#detail"), page.locator("#table"), page.locator("#events")
         expect(verdict).to_have_text("All 9 members answer.")
+        expect(events.locator("li p")).to_have_text(["The dashboard began to watchEarlier events are unknown"])
         trio.from_thread.run_sync(world.hold_call, "lead", "search.find", 12)
         cells = ["search.find", "running", "12 s", "48 s", "<b>web</b>", "lead", "4242 (worker 0)", "lead-0"]
         expect(page.locator("#oldest tbody tr > *")).to_have_text(cells)
@@ -89,6 +90,10 @@ async def test_the_page_shows_joining_suspected_and_failed_members(chromium: str
         trio.from_thread.run_sync(world.become, "newcomer", "NodeFailed", ": not refuted")
         expect(row).to_contain_text("failed")
         expect(events.locator("li").first).to_contain_text("newcomer failed")
+        # The first event was delayed in the network, and the others at the node, which reports that as their age.
+        for text, age in (("ping", 0.0), ("pong", 9.0), ("ping", 8.0)):
+            trio.from_thread.run_sync(world.tell, "UserEvent", None, text, age)
+        expect(events.locator("li:nth-child(-n+4) p > :first-child")).to_have_text(["ping", "pong", "ping", "newcomer"])
 
         page.keyboard.press("/")
         page.keyboard.type("zone=us")
@@ -206,8 +211,9 @@ async def test_a_click_works_even_if_the_page_changes_meanwhile(chromium: str) -
         expect(service).to_have_attribute("aria-pressed", "false")
         click(service)
         expect(service).to_have_attribute("aria-pressed", "true")
-        click(page.locator("#events").get_by_role("link", name="lead"))
-        expect(page.locator("#member h1")).to_have_text("lead")
+        trio.from_thread.run_sync(world.add, "newcomer")
+        click(page.locator("#events").get_by_role("link", name="newcomer"))
+        expect(page.locator("#member h1")).to_have_text("newcomer")
 
     await show(chromium, world, see, DESK)
 

@@ -237,3 +237,25 @@ def test_the_page_of_the_gateway_keeps_its_token_and_waits_for_a_node_with_an_ex
     site.node("b", free_address(), [seed])
     expect(page.get_by_text("/Shop/price")).to_be_visible()
     expect(heading).to_be_hidden()
+
+
+@pytest.mark.release
+def test_a_dashboard_that_starts_after_three_departures_shows_them(site):
+    first = free_address()
+    site.node("a", first)
+    b, c, d = (site.node(name, free_address(), [first]) for name in "bcd")
+    with opened(require_chromium(), site.dashboard(f"--node={first}")) as page:
+        expect(page.locator("#detail")).to_have_text("All 4 members answer.")
+        b.terminate()
+        b.wait()
+        c.kill()
+        d.kill()
+        expect(states(page)).to_have_text(["failed", "c", "failed", "d", ALIVE, "a", "left", "b"])
+
+    page = look_at(site, f"--node={first}")
+    lines = page.locator("#events li p")
+    expect(page.locator("#events")).to_contain_text("Earlier events are unknown, except for departures")
+    expect(lines.last).to_have_text("b left")
+    for name in "cd":
+        expect(lines.filter(has_text="failed").get_by_role("link", name=name)).to_have_count(1)
+    expect(page.locator("#events")).not_to_contain_text("joined")

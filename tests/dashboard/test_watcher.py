@@ -53,4 +53,4 @@ async def test_a_hundred_busy_workers_are_all_shown_for_the_calls_that_64_would_
     assert all(watcher.board.calls.has_rates(node_id) for node_id in world.members)
     assert watcher.board.services["answered"] == 100
     # Each second, two calls read the members. Every other second, 64 workers give their counters and oldest calls.
-    assert asked == {"events": 1, "members": 20, "info": 20 + 10 * 64, "calls": 10 * 64}
+    assert asked == {"events": 1, "members": 19, "info": 19 + 10 * 64, "calls": 10 * 64}

@@ -3,6 +3,7 @@
 import { arrange, clock, glyph, linkTo, make, markOf, members, titleOf, verbOf } from "./words.js";
 
 const TOGETHER = 2; // seconds
+const ALONE = new Set(["LoopBlocked"]); // a shared line would drop their details
 const MOST_NAMES = 3;
 const MOST_LINES = 60;
 
@@ -14,7 +15,7 @@ export class Timeline {
   update(about = null) {
     const events = about ? this.store.events.filter((event) => event.node === about) : this.store.events;
     const lines = groups(events).slice(-MOST_LINES).reverse();
-    const keys = lines.map((group) => `${group[0].time} ${group[0].kind} ${group[0].node} ${group.length}`);
+    const keys = lines.map((group) => `${group[0].number} ${group[0].time} ${group.length}`);
     const old = new Map([...this.list.children].map((line) => [line.dataset.key, line]));
     arrange(this.list, lines.map((group, number) => old.get(keys[number]) ?? this.line(group, keys[number])));
     if (!lines.length) this.list.append(make("li", { class: "note" }, "Nothing yet."));
@@ -51,8 +52,8 @@ function groups(events) {
   const found = [];
   for (const event of events) {
     const last = found.at(-1);
-    const isSame = last && verbOf(event) && last[0].kind === event.kind && event.kind !== "LoopBlocked" && event.time - last.at(-1).time < TOGETHER;
-    if (isSame) last.push(event);
+    const isSame = last && verbOf(event) && last[0].kind === event.kind && event.time - last.at(-1).time < TOGETHER;
+    if (isSame && !ALONE.has(event.kind) && !last.some(({ node }) => node === event.node)) last.push(event);
     else found.push([event]);
   }
   return found;

@@ -19,7 +19,7 @@ const TITLE = { PartitionSuspected: "The cluster may be split", PartitionDetecte
   PartitionHealed: "The cluster is whole again", SelfIsolated: "This node is cut off", LinkDegraded: "A network path is broken",
   LocalDegraded: "This node's event loop is blocked", WritableChanged: "The state of this side has changed",
   NameConflictDetected: "Two nodes have the same name", EventsDropped: "Some events were skipped",
-  ContactLost: "The dashboard lost contact", ContactRestored: "The dashboard has contact again" };
+  WatchBegan: "The dashboard began to watch", ContactLost: "The dashboard lost contact", ContactRestored: "The dashboard has contact again" };
 
 export const markOf = (event) => MARK[event.kind] ?? "news";
 export const verbOf = (event) => VERB[event.kind];
