@@ -176,8 +176,10 @@ class CallBook:
 
     An empty name means the node itself.
     """
-    _errors: deque[tuple[float, Counter[tuple[str, str]]]] = attrs.field(factory=deque, init=False)
-    """The time of each recent reading with new errors, and the number of these errors by method and name."""
+    is_stream: dict[str, dict[str, bool]] = attrs.field(factory=dict, init=False)
+    """For each node, whether a method has a stream. It only contains the methods that have had a long call."""
+    _errors: deque[tuple[float, Counter[tuple[str, int, str]]]] = attrs.field(factory=deque, init=False)
+    """The time of each recent reading with new errors, and the number of these errors by method, status and name."""
     _last: dict[str, _Reading] = attrs.field(factory=dict, init=False)
     """The latest reading of each worker. It is kept while the worker does not answer."""
     _rates: dict[str, dict[str, Rates]] = attrs.field(factory=dict, init=False)
@@ -193,7 +195,7 @@ class CallBook:
             return  # A rate needs two readings at different times.
         seconds = now - previous.at
         rates: dict[str, Rates] = {}
-        errors = Counter[tuple[str, str]]()
+        errors = Counter[tuple[str, int, str]]()
         for name, method in counted.items():
             durations, position, faults = _difference(previous.methods.get(name), method)
             per_second = tuple([calls / seconds for calls in durations])
@@ -201,7 +203,7 @@ class CallBook:
             positions = tuple([calls * position for calls in per_second])
             server_errors = sum(calls for (status, _), calls in faults.items() if status in SERVER_ERRORS)
             rates[name] = Rates(per_second, faults.total() / seconds, positions, server_errors / seconds)
-            errors.update({(name, error): calls for (_, error), calls in faults.items()})
+            errors.update({(name, status, error): calls for (status, error), calls in faults.items()})
         self._rates[node_id] = rates
         if errors:
             self._errors.append((now, errors))
@@ -261,6 +263,7 @@ class CallBook:
         for gone in {*self._last, *self._answered_at, *self._asked_at}.difference(node_ids):
             self._last.pop(gone, None)
             self._asked_at.pop(gone, None)
+            self.is_stream.pop(gone, None)
             self.miss(gone)
 
     def expire(self, now: float) -> None:
@@ -276,8 +279,24 @@ class CallBook:
         """Return the number of recently failed calls by method and error. Workers that have gone since count too."""
         total = Counter[tuple[str, str]]()
         for _, errors in self._errors:
-            total.update(errors)
+            for (method, _, error), calls in errors.items():
+                total[method, error] += calls
         return total
+
+    def recent_server_errors(self) -> Counter[str]:
+        """Return the number of calls that have recently failed with one of ``SERVER_ERRORS``, by method."""
+        total = Counter[str]()
+        for _, errors in self._errors:
+            for (method, status, _), calls in errors.items():
+                if status in SERVER_ERRORS:
+                    total[method] += calls
+        return total
+
+    def mean_duration(self, method: str) -> float:
+        """Return the mean duration of all finished calls of a method, in seconds; 0 if there are none."""
+        counted = [reading.methods[method] for reading in self._last.values() if method in reading.methods]
+        n_calls = sum(sum(calls.durations) for calls in counted)
+        return sum(calls.seconds for calls in counted) / n_calls if n_calls else 0.0
 
     def load_of(self, member: MemberReport) -> int:
         """Return the number of calls on a member.

@@ -10,6 +10,8 @@ The rules of this file:
 * The list of services comes from membership, and not from the calls. So a service has a row even if it has no calls, or
   no live node. A service that no node has also gets a row if calls wait for it, or if it was served lately.
 * A service that has lost its last node keeps its row for an hour.
+* A call counts as *hung* if it has run for a minute, and for much longer than the calls of its method usually take.
+  Streams never do, because many are meant to stay open.
 * Each table has a limited number of rows. If rows must be left out, the rows that show a problem are kept.
 """
 
@@ -36,6 +38,12 @@ MOST_ERRORS = 8
 """The most rows in the table of errors, which has the most frequent first, and in the table of avoided nodes."""
 MOST_CALLS = 10
 """The most rows in the table of the oldest calls."""
+LONG_CALL = 60.0
+"""Seconds after which a call may count as hung."""
+_HUNG_FACTOR = 10
+"""A hung call has taken at least this many times as long as the mean of its method's finished calls."""
+_STARTED = ("running", "cancelled", "unresponsive")
+"""The states of a call that has reached its handler. Other calls wait for their turn, as jobs do for a long time."""
 _LONG_BLOCK = 1.0
 """Seconds for which a handler must have blocked its event loop to be named."""
 _ERROR_RATE = 3
@@ -57,11 +65,12 @@ def summarize(members: Iterable[MemberReport], calls: CallBook, expected: Iterab
     alive = [worker for worker in workers if worker.state is NodeState.ALIVE]
     services = _services(workers, calls, expected)
     methods = calls.of_methods()
+    failed = calls.recent_server_errors()
     return {
         "rows": _bounded(services, [_has_problem(row) for row in services]),
         "count": len(services),
         "methods": [
-            {"name": name, "service": service_of(name), "figures": methods[name].service_row()}
+            {"name": name, "service": service_of(name), "figures": methods[name].service_row(), "failed": failed[name]}
             for name in sorted(worst_first(methods)[:MOST_ROWS])
         ],
         "method_count": len(methods),
@@ -72,6 +81,7 @@ def summarize(members: Iterable[MemberReport], calls: CallBook, expected: Iterab
         "avoided": _avoided(alive, calls),
         "pools": _pools([calls.processes[worker.id] for worker in alive if worker.id in calls.processes]),
         "oldest": _oldest(present, calls),  # A node that drains has calls, but no services.
+        "hung": _hung(present, calls),
         "blocked": _blocked(present, calls),
         "workers": len(alive),
         "answered": sum(worker.id in calls.waiting for worker in alive),  # Each node that has answered has an entry.
@@ -104,6 +114,9 @@ def _services(workers: Sequence[MemberReport], calls: CallBook, expected: Iterab
         for service in worker.services:
             by_service[service].append(worker)
     rates = calls.of_services()
+    failed = Counter[str]()
+    for method, count in calls.recent_server_errors().items():
+        failed[service_of(method)] += count
     rows = []
     for service, nodes in sorted(by_service.items()):
         alive = [node for node in nodes if node.state is NodeState.ALIVE]
@@ -128,6 +141,7 @@ def _services(workers: Sequence[MemberReport], calls: CallBook, expected: Iterab
                 "run": rounded(run_time),
                 "wait": rounded(wait_time),
                 "figures": rates.get(service, Rates()).service_row() if is_measured else None,
+                "failed": failed[service],
             }
         )
     return rows
@@ -206,6 +220,19 @@ def _oldest(members: Iterable[MemberReport], calls: CallBook) -> list[_Row]:
         rows += [{"node": member.name, "unseen": unseen, **attrs.asdict(call)} for call in listed]
     rows.sort(key=lambda row: -row["age"])
     return first_of_each(rows, MOST_CALLS, lambda row: row["method"])
+
+
+def _hung(members: Iterable[MemberReport], calls: CallBook) -> _Row | None:
+    """Return the oldest hung call, if there is one."""
+    rows: list[_Row] = []
+    for member in members:
+        is_stream = calls.is_stream.get(member.id, {})
+        for call in calls.oldest.get(member.id, ()):
+            if call.age < LONG_CALL or call.state not in _STARTED or is_stream.get(call.method, True):
+                continue
+            if call.age >= _HUNG_FACTOR * calls.mean_duration(call.method):
+                rows.append({"node": member.name, "method": call.method, "age": round(call.age)})
+    return max(rows, key=lambda row: row["age"], default=None)
 
 
 def _blocked(members: Iterable[MemberReport], calls: CallBook) -> list[_Row]:

@@ -22,14 +22,16 @@ import attrs
 import trio
 
 from rpcnet._builtin.admin_contract import Admin
+from rpcnet._core.builtin_contracts import Reflection
 from rpcnet._handlers.call_listing import CallReport
 from rpcnet._net.environment import current_environment
-from rpcnet.errors import RpcNetError
+from rpcnet.errors import NotFound, RpcNetError
 from rpcnet.events import NodeState
+from rpcnet.service import Shape
 
 from .board import Board
 from .figures import CallBook, served_in
-from .services import MOST_CALLS
+from .services import LONG_CALL, MOST_CALLS
 
 MOST_WORKERS = 128
 """The number of workers that are asked for their call rates; if there are more, the first ones by name."""
@@ -64,6 +66,8 @@ class ClusterSource:
     """Returns the stub for the node whose view is shown. If that node has gone, it may return another node's stub."""
     admin_of: Callable[[str], Admin]
     """Returns the stub for any node, by its id."""
+    reflection_of: Callable[[str], Reflection] | None = None
+    """Returns the stub that describes a node's methods. Without it, a hung call cannot be told from an open stream."""
 
 
 class Watcher:
@@ -196,6 +200,8 @@ class Watcher:
             workers = self._alive(has_services=True)[:MOST_WORKERS]
             others = self._alive(has_services=False)
             await ask_workers(self.source.admin_of, workers, self.board.calls, others, is_viewed=self._viewers > 0)
+            if self.source.reflection_of is not None:
+                await find_streams(self.source.reflection_of, self.board.calls)
             self.board.sample(_time_of_day())
             self._wake_pages()
             await self._pause(_CALLS_INTERVAL, trio.sleep_forever)  # No event makes this poll come early.
@@ -253,6 +259,27 @@ async def ask_workers(
     async with trio.open_nursery() as nursery:
         for node_id in (*workers, *others):
             nursery.start_soon(ask, node_id)
+
+
+async def find_streams(reflection_of: Callable[[str], Reflection], calls: CallBook) -> None:
+    """Ask the nodes which of their long calls are streams. Each node is asked once about each such method."""
+    limiter = trio.CapacityLimiter(_AT_ONCE)
+
+    async def ask(node_id: str, method: str) -> None:
+        async with limiter:
+            with _logged_failures(f"{node_id} does not describe {method}"):
+                try:
+                    shape = (await reflection_of(node_id).describe(method))["shape"]
+                except NotFound:  # A periodic method is not part of its service's contract.
+                    shape = Shape.UNARY.value
+                calls.is_stream.setdefault(node_id, {})[method] = shape != Shape.UNARY.value
+
+    with trio.move_on_after(_TIMEOUT):
+        async with trio.open_nursery() as nursery:
+            for node_id, oldest in calls.oldest.items():
+                long_methods = {call.method for call in oldest if call.age >= LONG_CALL}
+                for method in long_methods.difference(calls.is_stream.get(node_id, ())):
+                    nursery.start_soon(ask, node_id, method)
 
 
 async def _oldest_calls(admin: Admin) -> list[CallReport]:

@@ -136,7 +136,10 @@ class _Link:
         def admin_of(node_id: str) -> rpcnet.Admin:
             return self.client.stub(rpcnet.Admin, node=node_id)
 
-        return ClusterSource(lambda: admin_of(self.shown_node().id), admin_of)
+        def reflection_of(node_id: str) -> rpcnet.Reflection:
+            return self.client.stub(rpcnet.Reflection, node=node_id)
+
+        return ClusterSource(lambda: admin_of(self.shown_node().id), admin_of, reflection_of)
 
 
 def _address_and_seeds(question: Question) -> tuple[str | None, list[str]]:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator
 from random import Random
+from typing import Any
 
 import attrs
 import trio
 
-from rpcnet import CallListing, CallReport, ClusterHealth, NodeState, PartitionStatus
+from rpcnet import CallListing, CallReport, ClusterHealth, NodeState, PartitionStatus, Reflection
 from rpcnet._builtin.admin_contract import Admin, EventReport, MemberReport, MethodReport, NodeReport
 from rpcnet._core.calls.call_meter import DURATIONS, MethodCalls
 from rpcnet._dashboard import ClusterSource
@@ -42,7 +43,9 @@ class World:
     def source(self) -> ClusterSource:
         """View the cluster through its first node."""
         return ClusterSource(
-            lambda: WorldAdmin(self, next(iter(self.members))), lambda node_id: WorldAdmin(self, node_id)
+            lambda: WorldAdmin(self, next(iter(self.members))),
+            lambda node_id: WorldAdmin(self, node_id),
+            lambda _: WorldReflection(),
         )
 
     def add(self, name: str, zone: str = "eu") -> None:
@@ -97,10 +100,10 @@ class World:
             for service in member.services:
                 self._count(methods, f"{service}.submit", round(busy * seconds * self.rng.uniform(0.8, 1.2)))
 
-    def fail_calls(self, name: str, method: str, status: int) -> None:
-        """Let a member count ten failed calls."""
+    def fail_calls(self, name: str, method: str, status: int, count: int = 10) -> None:
+        """Let a member count failed calls."""
         methods = self.counted.setdefault(self.id_of(name), {})
-        calls = 10 + (methods[method].statuses[status] if method in methods else 0)
+        calls = count + (methods[method].statuses[status] if method in methods else 0)
         methods[method] = MethodCalls({status: calls}, (calls, *[0] * len(DURATIONS)), 0.0)
 
     def hold_call(self, name: str, method: str, age: float) -> None:
@@ -124,6 +127,14 @@ PROCESSES = [
     {"pool": "shop:Orders", "index": 0, "pid": 4242, "state": "ready", "calls": 1, "restarts": 0},
     {"pool": "shop:Orders", "index": 1, "pid": None, "state": "down", "calls": 0, "restarts": 2},
 ]
+
+
+class WorldReflection(Reflection):
+    """Methods that are called ``watch`` are streams."""
+
+    @rpc(idempotent=True)
+    async def describe(self, name: str) -> dict[str, Any]:
+        return {"shape": "server streaming" if name.endswith(".watch") else "unary"}
 
 
 class WorldAdmin(Admin):

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
+import attrs
 import pytest
 import trio
 from _fake_cluster import PROCESSES, World, WorldAdmin
@@ -160,6 +161,34 @@ async def test_the_first_screen_shows_the_problems_of_services(chromium: str, mo
         expect(services.get_by_role("row", name="billing")).to_contain_text("0 of 1")
 
     monkeypatch.setattr(WorldAdmin, "info", info_with_failures)
+    monkeypatch.setattr(watcher, "_CALLS_INTERVAL", 0.2)
+    await show(chromium, world, see, DESK)
+
+
+@pytest.mark.slow
+async def test_the_headline_names_a_single_failure_a_hung_call_and_failed_members(
+    chromium: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = World(NAMES[:3], Random(1))
+    for node_id, member in world.members.items():
+        world.members[node_id] = attrs.evolve(member, services=["search"])
+
+    def see(page: Page) -> None:
+        verdict = page.locator("#verdict")
+        trio.from_thread.run_sync(world.hold_call, "lead", "search.watch", 7200)
+        expect(page.locator("#oldest")).to_contain_text("search.watch")
+        expect(page.locator("#services").get_by_role("row", name="search").locator("td").nth(1)).to_have_text("0")
+        expect(verdict).to_have_text("The service is available.")
+        trio.from_thread.run_sync(world.become, "worker-1", "NodeFailed")
+        expect(verdict).to_have_text("1 of 3 members has failed.")
+        trio.from_thread.run_sync(world.fail_calls, "lead", "search.find", Status.INTERNAL, 1)
+        expect(verdict).to_have_text("1 call to search failed in the last minute.")
+        trio.from_thread.run_sync(world.hold_call, "lead", "search.<b>find</b>", 180)
+        expect(verdict).to_have_text("A call to search.<b>find</b> on lead has not ended after 3 min.")
+        trio.from_thread.run_sync(world.become, "worker-2", "NodeFailed")
+        expect(verdict).to_have_text("2 of 3 members have failed.")
+        expect(page.locator("#detail")).to_have_text("1 of 3 members answers: worker-1, worker-2 failed.")
+
     monkeypatch.setattr(watcher, "_CALLS_INTERVAL", 0.2)
     await show(chromium, world, see, DESK)
 

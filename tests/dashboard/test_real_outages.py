@@ -154,6 +154,8 @@ def test_a_hung_call_stays_visible_behind_many_streams_and_while_its_node_drains
         expect(hung).to_contain_text("running")
         expect(page.locator("#methods")).to_contain_text("Shop.price")
         expect(page.locator("#oldest tbody tr")).to_have_count(10)
+        if release is not None:  # This takes a minute. The streams are older, but are meant to stay open.
+            expect(page.locator("#verdict")).to_contain_text("A call to Shop.hang on b has not ended", timeout=180_000)
     worker.terminate()
     expect(page.locator("#verdict")).to_have_text("No node answers for Shop.")
     age = hung.locator("td").nth(1)

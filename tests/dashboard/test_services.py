@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
 
@@ -18,7 +19,7 @@ from rpcnet._builtin.event_forms import as_data, as_line
 from rpcnet._dashboard.event_details import detail_of
 from rpcnet._dashboard.figures import ERROR_WINDOW, CallBook
 from rpcnet._dashboard.services import MOST_ROWS, summarize
-from rpcnet._dashboard.watcher import ask_workers
+from rpcnet._dashboard.watcher import ask_workers, find_streams
 from rpcnet.testing import run
 
 pytestmark = pytest.mark.quick
@@ -51,7 +52,7 @@ async def test_a_service_has_a_row_until_its_last_node_has_left(autojump_clock):
     change(world, "c", state=NodeState.FAILED)
     change(world, "d", state=NodeState.LEFT)
     world.statistics = {"a": {"waiting_calls": {"shop": 2}}, "b": {"waiting_calls": {"shop": 3}}}
-    unknown = dict.fromkeys(["figures", "slots", "running", "wait", "run"])
+    unknown = dict.fromkeys(["figures", "slots", "running", "wait", "run"]) | {"failed": 0}
     assert (await look(world, CallBook()))["rows"] == [
         {"name": "mail", "nodes": 1, "alive": 1, "ready": 1, "waiting": 0, **unknown},
         {"name": "maps", "nodes": 1, "alive": 0, "ready": 0, "waiting": None, **unknown},
@@ -252,3 +253,48 @@ async def test_of_too_many_methods_the_failing_ones_are_kept(autojump_clock):
     summary = await look(world, book)
     assert (summary["method_count"], len(summary["methods"])) == (MOST_ROWS + 1, MOST_ROWS)
     assert summary["methods"][-1]["name"] == "shop.zap"
+
+
+@pytest.mark.medium
+def test_only_a_call_that_runs_for_unusually_long_counts_as_hung():
+    @rpcnet.service
+    class Farm:
+        @rpcnet.rpc(concurrency=1)
+        async def work(self, seconds: float) -> None:
+            await trio.sleep(seconds)
+
+        @rpcnet.rpc
+        async def watch(self) -> AsyncIterator[int]:
+            yield 0
+            await trio.sleep_forever()
+
+        @rpcnet.periodic(every=200)
+        async def tidy(self) -> None:
+            await trio.sleep(1000 if is_stuck else 0)
+
+    is_stuck = False
+
+    async def scenario(cluster):
+        nonlocal is_stuck
+        [node], book = [each.node for each in await cluster.start(1, services=lambda _: [Farm()])], CallBook()
+        admin = node.stub(Admin, node=node.id)
+
+        async def hung_after(seconds):
+            await trio.sleep(seconds)
+            await ask_workers(lambda _: admin, [node.id], book, is_viewed=True)
+            await find_streams(lambda _: node.stub(rpcnet.Reflection, node=node.id), book)
+            async with admin.members() as members:
+                return summarize([member async for member in members], book)["hung"]
+
+        await hung_after(0)
+        async with node.stub(Farm).watch() as stream, trio.open_nursery() as nursery:
+            await anext(stream)
+            await node.stub(Farm).work(10)
+            nursery.start_soon(node.stub(Farm).work, 1000)
+            assert await hung_after(90) is None
+            assert await hung_after(20) == {"node": node.name, "method": "Farm.work", "age": 110}
+            nursery.cancel_scope.cancel()
+        is_stuck = True
+        assert (await hung_after(300))["method"] == "Farm.tidy"
+
+    run(scenario, seed=1)

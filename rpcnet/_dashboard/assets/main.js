@@ -1,14 +1,15 @@
 // The page: updates go into the store, and each part shows what is there.
 
 import { follow, setToken } from "./feed.js";
+import { verdict } from "./headline.js";
 import { MemberMap } from "./map.js";
 import { MemberPage } from "./member.js";
 import { Search } from "./search.js";
-import { Services, problemsOf } from "./services.js";
+import { Services } from "./services.js";
 import { Store } from "./store.js";
 import { MemberTable } from "./table.js";
 import { Timeline } from "./timeline.js";
-import { STATES, ago, glyph, linkTo, make, members, setText } from "./words.js";
+import { STATES, ago, glyph, linkTo, make, setText } from "./words.js";
 
 const LATE = 15; // seconds after which the members are shown with their age, although reading them has not failed
 
@@ -30,43 +31,8 @@ let isConnected = false; // whether the feed has ever begun
 
 // --- parts of the overview
 
-const PARTITION = {
-  majority: "This side has the majority, and stays writable.",
-  minority: "The others have the majority, so this side is not writable.",
-  tie: "Neither side has a majority, so neither is writable.",
-  isolated: "This node is alone.",
-};
-
-/** Return the headline, which names the worst problem, and a line about the members. */
-function verdict() {
-  const { cluster } = store;
-  const { count, answered } = store.services;
-  const { alive, suspect, failed, left } = store.counts();
-  const there = alive + suspect + failed;
-  const lost = suspect + failed;
-  const lastSeen = store.readAt ? `The members were last seen ${ago(store.age())} ago. ` : "";
-  if (store.isCutOff) return ["The dashboard does not answer.", `${lastSeen}This page keeps trying.`];
-  if (cluster.problem) {
-    const head = answered ? `${cluster.name ?? "The node"} does not answer.` : "No node can be reached.";
-    return [head, `${lastSeen}The dashboard keeps trying.`];
-  }
-  if (!there) return left ? ["All members have left.", ""] : ["Waiting for the members.", ""];
-  if (store.isSplit()) return ["The cluster is split.", `${lost} of ${members(there)} are out of reach. ${PARTITION[cluster.partition]}`];
-  const whole = there === 1 ? "The only member answers." : `All ${members(there)} answer.`;
-  const detail = lost ? `${alive} of ${members(there)} answer: ${troubles({ suspect, failed })}` : whole;
-  const available = ["No member has a service.", "The service is available."][count] ?? `All ${count} services are available.`;
-  return [problemsOf(store)[0] ?? available, detail];
-}
-
-function troubles(lost) {
-  const names = (state) => [...store.members.values()].filter(({ record }) => record.state === state).map(({ record }) => record.name);
-  const said = { suspect: "suspected", failed: "failed" };
-  const parts = Object.entries(lost).filter(([, count]) => count);
-  return parts.map(([state, count]) => (count > 3 ? `${count} ${said[state]}` : `${names(state).join(", ")} ${said[state]}`)).join("; ") + ".";
-}
-
 function showVerdict() {
-  const [head, detail] = verdict();
+  const [head, detail] = verdict(store);
   setText($("verdict"), head);
   setText($("detail"), detail);
   setText($("reason"), store.isCutOff ? "" : (store.cluster.problem ?? ""));

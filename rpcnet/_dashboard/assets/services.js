@@ -1,36 +1,17 @@
 // The top of the page: the services and their methods, recent errors, the worker processes, and the oldest calls.
 
 import { Charts } from "./charts.js";
-import { NOTHING, ofAll, ofMethod, ofService, showDurations, steady } from "./figures.js";
-import { Methods, worstMethods } from "./methods.js";
+import { NOTHING, ofAll, ofMethod, ofService, showDurations } from "./figures.js";
+import { Methods } from "./methods.js";
 import { choosableLine, fill, line, texts } from "./rows.js";
-import { ago, counted, duration, glyph, number, percent, setText } from "./words.js";
+import { ago, counted, duration, glyph, number, setText } from "./words.js";
 
 const EVERYTHING = "All services"; // no real service can have this name, because of the space
 const NOT_READY = { starting: "starting", stalled: "blocked", stopping: "stopping", down: "down" };
-const NOTICEABLE = 0.01; // the share of a service's failing calls that the headline reports
-const NOTICEABLE_OF_METHOD = 0.05; // the same for a method, as in alerts.yml
 
 const finderOf = (service) => (service === EVERYTHING ? ofAll() : ofService(service));
 
-/** Return the problems of the services as sentences, the worst first. */
-export function problemsOf(store) {
-  const { rows, pools, avoided, blocked } = store.services;
-  const shares = rows.map(({ name, figures }) => ({ name, ...steady(store, ofService(name), figures) })).sort((a, b) => b.share - a.share);
-  const each = (list, has, say) => list.filter(has).map(say);
-  const failing = ({ name, share }) => `${percent(share)} of the calls to ${name} fail.`;
-  return [
-    ...each(rows, (row) => !row.alive, ({ name }) => `No node answers for ${name}.`),
-    ...each(shares, ({ share }) => share >= NOTICEABLE, failing),
-    ...each(worstMethods(store), ({ share }) => share >= NOTICEABLE_OF_METHOD, failing),
-    ...each(rows, (row) => row.alive && !row.ready, ({ name }) => `No node is ready for ${name}.`),
-    ...blocked.map(({ node, method, seconds }) => `${method} has blocked ${node} for ${duration(seconds)}.`),
-    ...avoided.map(({ node, method, reason }) => `Callers avoid ${node} for ${method}: ${reason}.`),
-    ...each(pools, (pool) => pool.down || pool.stalled, (pool) => `Worker processes of ${pool.name}: ${notReady(pool)}.`),
-  ];
-}
-
-function notReady(pool) {
+export function notReady(pool) {
   return Object.entries(NOT_READY).filter(([state]) => pool[state]).map(([state, word]) => `${pool[state]} ${word}`).join(", ");
 }
 

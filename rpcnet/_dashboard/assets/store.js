@@ -6,7 +6,7 @@ const MOST_SAMPLES = 300;
 // The position of each value in a member's `vitals`, the numbers that change all the time; see `_Member` in board.py.
 export const VITALS = { phi: 0, load: 1, rtt: 2, rate: 3, p50: 4, p99: 5, errors: 6 };
 
-const NO_SERVICES = { rows: [], count: 0, methods: [], method_count: 0, errors: [], avoided: [], pools: [], oldest: [], blocked: [], workers: 0, answered: 0 };
+const NO_SERVICES = { rows: [], count: 0, methods: [], method_count: 0, errors: [], avoided: [], pools: [], oldest: [], hung: null, blocked: [], workers: 0, answered: 0 };
 
 export class Store {
   constructor() {
