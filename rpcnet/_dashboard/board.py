@@ -17,6 +17,9 @@ The rules of this file:
 * Nodes keep no history of events. So the first list of members becomes a note that earlier events are unknown, and an
   event for each member that is listed as gone. The other members get no event: a node only knows since when it has
   seen them alive, and that is not when they joined.
+* The cluster has no events for a drain, or for the restart of a worker process. The board derives them from what the
+  nodes say about themselves.
+* Nobody can report that the last member has left. So if that member drains and then falls silent, it counts as left.
 * Pages sort events by time, but the computed time of an event includes its delay in the network. So an event is never
   dated before an earlier event of the same stream, or about the same member.
 """
@@ -121,6 +124,8 @@ class Board:
     """When the latest series of failed attempts to read the members began."""
     _without_contact_at: float = attrs.field(default=-math.inf, init=False)
     """When the latest of these attempts failed."""
+    _restarts: dict[str, dict[tuple[str, int], int]] = attrs.field(factory=dict, init=False)
+    """For each member, the latest number of restarts of each of its worker processes, by pool and index."""
     _served_at: dict[str, float] = attrs.field(factory=dict, init=False)
     """When each service was last seen on a member, for ``SERVICE_MEMORY``."""
 
@@ -134,7 +139,7 @@ class Board:
         """Record why the members could not be read, and remove the figures that only their list provides."""
         if self.cluster.get("problem") is None and self.read_at is not None:
             self._lost_contact_at = now
-            self._add_event("ContactLost", now, detail=f"{self.cluster.get('name')} does not answer")
+            self._explain_silence(now)
         self._without_contact_at = now
         self.take_cluster({**self.cluster, "problem": problem})
         for member in self.members.values():
@@ -143,6 +148,23 @@ class Board:
                 member.vitals_changed = self._next_change()
         self._update_services(now)
 
+    def _explain_silence(self, now: float) -> None:
+        """Add an event that says why the asked node has stopped answering."""
+        node_id = self.cluster.get("here", "")
+        name = self.cluster.get("name", "")
+        report = next((report for report in self._reports if report.id == node_id), None)
+        if report is None or not (node_id in self.calls.draining or report.state is NodeState.LEFT):
+            self._add_event("ContactLost", now, detail=f"{name} does not answer")
+        elif self._joined.keys() - {node_id}:
+            self._add_event("ContactLost", now, detail=f"{name} has shut down")
+        else:
+            if self._joined.pop(node_id, None) is not None:
+                self._add_event("NodeLeft", now, node_id, name, detail="it drained, and then stopped answering")
+            left = attrs.evolve(report, state=NodeState.LEFT)
+            self._reports[self._reports.index(report)] = left
+            self._take_member(left, now)
+            self.take_cluster({**self.cluster, "is_empty": True})
+
     def take_members(self, members: Iterable[MemberReport], now: float) -> None:
         """Replace all members. A member that is not in the list is removed.
 
@@ -150,9 +172,11 @@ class Board:
             members: the members, as the node reports them.
             now: the current time of day.
         """
-        if self.cluster.get("problem") is not None and self.read_at is not None:
+        had_lost_contact = self.cluster.get("problem") is not None and not self.cluster.get("is_empty")
+        if had_lost_contact and self.read_at is not None:
             self._add_event("ContactRestored", now)
         current = {member.id: member for member in members}
+        self.calls.draining &= {member.id for member in current.values() if member.state not in _DEPARTURES}
         if self.read_at is None:
             self._begin_history(current.values(), now)
         self.read_at = now
@@ -160,6 +184,7 @@ class Board:
             del self.members[gone]
             self._next_change()  # No part stores this number. It only makes the readers look for members that are gone.
         for member in current.values():
+            self._add_drain(member, now)
             self._take_member(member, now - member.age)
         self._reports = list(current.values())
         self._add_missed_departures(current, now)
@@ -180,6 +205,27 @@ class Board:
         if self.events:
             detail += ", except for departures, which are dated by when the asked node learnt of them"
         self._add_event("WatchBegan", now, detail=detail)
+
+    def _add_drain(self, member: MemberReport, now: float) -> None:
+        """Add an event if a member has begun to drain, unless its departure has been reported already."""
+        known = self.members.get(member.id)
+        was_draining = known is not None and known.record["is_draining"]
+        if member.id in self.calls.draining and not was_draining and member.id in self._joined:
+            self._add_event("NodeDraining", now, member.id, member.name)
+
+    def _add_restarts(self, now: float) -> None:
+        """Add an event for each worker process whose count of restarts has grown."""
+        self._restarts = {node_id: counts for node_id, counts in self._restarts.items() if node_id in self._joined}
+        for node_id, processes in self.calls.processes.items():
+            if node_id not in self._joined:
+                continue
+            counts = {(process["pool"], process["index"]): process["restarts"] for process in processes}
+            earlier = self._restarts.get(node_id, {})
+            for (pool, index), count in counts.items():
+                if count > earlier.get((pool, index), count):
+                    detail = f"process {index} of {pool} had ended or was stuck"
+                    self._add_event("ProcessRestarted", now, node_id, self._joined[node_id].name, detail=detail)
+            self._restarts[node_id] = counts
 
     def _add_missed_departures(self, current: Mapping[str, MemberReport], now: float) -> None:
         """Add an event for each member that is gone without one. The second list decides, since events can be late."""
@@ -220,6 +266,7 @@ class Board:
             "name": member.name,
             "address": member.address,
             "state": member.state.value,
+            "is_draining": member.id in self.calls.draining,
             "since": round(since, 1),
             "stall": member.stall,
             "tags": member.tags,
@@ -266,6 +313,8 @@ class Board:
         self._last_event_at = time
         if event.kind == "NodeJoined" and joined is not None:
             self._add_loss(node_id, joined, time)  # Its departure was missed.
+        if event.kind in ("NodeJoined", "NodeReplaced"):
+            self.calls.draining.discard(node_id)  # That was an earlier run of the member.
         if event.kind in ("NodeJoined", "NodeRecovered", "NodeReplaced"):
             self._joined[node_id] = _Joined(node.get("name", ""), node.get("boot_id"))
         elif event.kind in ("NodeFailed", "NodeLeft", "NodeReaped"):
@@ -295,6 +344,7 @@ class Board:
         sample = {"time": round(now, 1), "all": total_row, "services": rows, "methods": methods}
         sample["omits_methods"] = len(methods) < len(called)  # Otherwise a method that is missing had no calls.
         self.samples.append((self._next_change(), sample))
+        self._add_restarts(now)
         self._update_services(now)  # The tables show call rates too.
 
     def _next_change(self) -> int:

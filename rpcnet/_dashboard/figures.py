@@ -176,6 +176,8 @@ class CallBook:
 
     An empty name means the node itself.
     """
+    draining: set[str] = attrs.field(factory=set, init=False)
+    """The nodes that drain: they reject new calls, usually before they leave. A node stays here while it is silent."""
     is_stream: dict[str, dict[str, bool]] = attrs.field(factory=dict, init=False)
     """For each node, whether a method has a stream. It only contains the methods that have had a long call."""
     _errors: deque[tuple[float, Counter[tuple[str, int, str]]]] = attrs.field(factory=deque, init=False)
@@ -241,6 +243,13 @@ class CallBook:
         # The node lists its own methods that callers avoid; "" stands for its name. Its client lists other nodes.
         avoided_by_callers = [("", *entry) for entry in statistics.get("avoided", ())]
         self.avoided[node_id] = [*avoided_by_callers, *map(tuple, client.get("avoided", ()))]
+
+    def take_draining(self, node_id: str, *, is_draining: bool) -> None:
+        """Store whether a node drains."""
+        if is_draining:
+            self.draining.add(node_id)
+        else:
+            self.draining.discard(node_id)
 
     def next_to_ask(self, workers: Sequence[str], most: int, now: float) -> list[str]:
         """Return the workers that have not been asked for the longest time, so that all workers get their turn."""

@@ -129,11 +129,16 @@ class Watcher:
             self.board.begin_stream()
             self._listening = trio.CancelScope()
             with _logged_failures("tells no events"), self._listening:
-                async with self.source.here().events() as events:
+                here = self.source.here()
+                report = await here.info()
+                self.board.calls.take_draining(report.id, is_draining=report.draining)
+                async with here.events() as events:
                     async for event in events:
                         if self.board.take_event(event, _time_of_day()):
                             self._happened.set()
                             self._wake_pages()
+                # A node ends the stream when it begins to drain. An idle node is gone before any poll could see that.
+                self.board.calls.take_draining(report.id, is_draining=True)
             await trio.sleep(_MEMBERS_INTERVAL)
 
     async def _poll_members(self) -> None:
@@ -246,6 +251,7 @@ async def ask_workers(
             with _logged_failures(f"{node_id} does not tell its calls"), trio.move_on_after(_TIMEOUT):
                 admin = admin_of(node_id)
                 report = await admin.info()
+                calls.take_draining(node_id, is_draining=report.draining)
                 served = served_in(report.statistics)
                 if node_id in asked or served:
                     calls.take(node_id, served, trio.current_time())

@@ -223,3 +223,50 @@ def test_figures_expire_even_if_no_poll_of_their_worker_ends() -> None:
     assert book.of_methods()["shop.order"].calls == 1
     book.expire(15.0)
     assert book.of_methods() == {}
+
+
+@pytest.mark.parametrize(
+    ("others", "is_draining", "kind", "detail"),
+    [
+        ([], False, "ContactLost", "a does not answer"),
+        ([OTHER], True, "ContactLost", "a has shut down"),
+        ([attrs.evolve(OTHER, state=NodeState.LEFT)], True, "NodeLeft", "it drained, and then stopped answering"),
+    ],
+)
+def test_silence_only_means_that_all_have_left_after_the_drain_of_the_last_member(
+    others: list[MemberReport], is_draining: bool, kind: str, detail: str
+) -> None:
+    board = Board()
+    board.take_members([ALIVE, *others], NOON)
+    board.take_cluster({"here": "1", "name": "a", "problem": None})
+    board.events.clear()
+    board.calls.take_draining("1", is_draining=is_draining)
+    for seconds in (5, 10):
+        board.lose_contact("nobody listens there", NOON + seconds)
+    assert [(event["kind"], event["detail"]) for _, event in board.events] == [(kind, detail)]
+    assert board.cluster.get("is_empty", False) is (kind == "NodeLeft")
+
+
+def test_a_drain_is_told_once_and_ends_with_a_restart() -> None:
+    board = Board()
+    board.take_members([ALIVE], NOON)
+    board.calls.take_draining("1", is_draining=True)
+    for seconds in (1, 2):
+        board.take_members([ALIVE], NOON + seconds)
+    assert board.members["1"].record["is_draining"]
+    board.take_event(attrs.evolve(joined(ALIVE, 2), kind="NodeReplaced"), NOON + 3)
+    board.take_members([ALIVE], NOON + 3)
+    assert not board.members["1"].record["is_draining"]
+    assert told(board) == ["WatchBegan", "NodeDraining a", "NodeReplaced a"]
+
+
+def test_only_new_restarts_of_worker_processes_become_events() -> None:
+    board = Board()
+    board.take_members([ALIVE], NOON)
+    for restarts in (3, 3, None, 4, 4, 0):  # None: the node misses a poll. At the end, the node itself has restarted.
+        board.calls.miss("1")
+        if restarts is not None:
+            process = {"pool": "shop:Orders", "index": 0, "state": "ready", "restarts": restarts}
+            board.calls.take_statistics("1", {"processes": [process]}, 0.0)
+        board.sample(NOON)
+    assert told(board) == ["WatchBegan", "ProcessRestarted a"]

@@ -1,6 +1,8 @@
 """What a browser shows while real nodes die, hang, drain and return."""
 
+import os
 import re
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack, suppress
@@ -89,6 +91,9 @@ def test_the_cluster_is_found_through_a_member_that_had_left_and_a_seed_that_was
     expect(states(page)).to_have_text([ALIVE, "a", "left", "b"])
     a.terminate()
     a.wait()
+    expect(page.locator("#verdict")).to_have_text("The last member, a, has left.")
+    expect(states(page)).to_have_text(["left", "a", "left", "b"])
+    expect(page.locator("#events")).not_to_contain_text("does not answer")
     other = site.node("d", second)
     expect(states(page)).to_have_text([ALIVE, "d"])
     other.terminate()
@@ -162,6 +167,9 @@ def test_a_hung_call_stays_visible_behind_many_streams_and_while_its_node_drains
     for _ in range(2):  # The node still reports the call.
         expect(age).not_to_have_text(age.inner_text())
     expect(hung).to_contain_text("running")
+    expect(states(page)).to_have_text(["draining", "b", ALIVE, "a"])
+    expect(page.locator("#detail")).to_have_text("All 2 members answer. b is draining.")
+    expect(page.locator("#events")).to_contain_text("b began to drain")
     check_layout(page, "draining")
 
     worker.kill()
@@ -186,10 +194,14 @@ def test_a_method_that_has_blocked_its_node_is_named_when_the_node_is_back(site)
 
 @pytest.mark.release
 @pytest.mark.skipif(sys.platform == "win32", reason="worker processes need POSIX")
-def test_a_worker_process_that_is_blocked_by_its_only_call_is_not_ready(site):
+def test_a_killed_worker_process_is_an_event_and_a_blocked_one_is_not_ready(site):
     address = free_address()
     site.node("a", address, [], "--workers=2")
     page = look_at(site, f"--node={address}")
+    expect(page.locator("#pools")).to_contain_text("2 of 2 ready")
+    with rpcnet.ext.sync.connect(address) as connection:
+        os.kill(connection.stub(rpcnet.Admin).info().statistics["processes"][1]["pid"], signal.SIGKILL)
+    expect(page.locator("#events")).to_contain_text("a restarted a worker processprocess 1 of _shop_app:Shop had ended")
     expect(page.locator("#pools")).to_contain_text("2 of 2 ready")
     site.caller(address, "block", interval=600)
     expect(page.locator("#pools")).to_contain_text("1 of 2 ready, 1 blocked")

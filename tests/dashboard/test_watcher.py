@@ -27,7 +27,7 @@ async def test_only_repeated_slow_queries_make_the_next_ones_rare(slow_queries, 
     watcher = Watcher(attrs.evolve(world.source, here=lambda: admin))
     with watcher.viewer(), trio.move_on_after(60):
         await watcher.run()
-    assert least <= len(queries) <= most
+    assert least <= len(queries) - 1 <= most  # The stream of events begins with one query.
 
 
 async def test_a_hundred_busy_workers_are_all_shown_for_the_calls_that_64_would_need(autojump_clock, monkeypatch):
@@ -52,5 +52,6 @@ async def test_a_hundred_busy_workers_are_all_shown_for_the_calls_that_64_would_
         await watcher.run()
     assert all(watcher.board.calls.has_rates(node_id) for node_id in world.members)
     assert watcher.board.services["answered"] == 100
+    # The stream of events begins with one call of `info`.
     # Each second, two calls read the members. Every other second, 64 workers give their counters and oldest calls.
-    assert asked == {"events": 1, "members": 19, "info": 19 + 10 * 64, "calls": 10 * 64}
+    assert asked == {"events": 1, "members": 19, "info": 1 + 19 + 10 * 64, "calls": 10 * 64}

@@ -3,7 +3,7 @@
 import { ofService, steady } from "./figures.js";
 import { worstMethods } from "./methods.js";
 import { notReady } from "./services.js";
-import { ago, counted, duration, members, percent } from "./words.js";
+import { ago, counted, duration, members, percent, stateOf } from "./words.js";
 
 const NOTICEABLE = 0.01; // the share of a service's failing calls that the headline reports
 const NOTICEABLE_OF_METHOD = 0.05; // the same for a method, as in alerts.yml
@@ -22,11 +22,12 @@ const PARTITION = {
 export function verdict(store) {
   const { cluster } = store;
   const { count, answered } = store.services;
-  const { alive, suspect, failed, left } = store.counts();
-  const there = alive + suspect + failed;
+  const { alive, draining, suspect, failed, left } = store.counts();
+  const there = alive + draining + suspect + failed;
   const lost = suspect + failed;
   const lastSeen = store.readAt ? `The members were last seen ${ago(store.age())} ago. ` : "";
   if (store.isCutOff) return ["The dashboard does not answer.", `${lastSeen}This page keeps trying.`];
+  if (store.isEmpty()) return [`The last member, ${cluster.name}, has left.`, "The dashboard waits for a node to start."];
   if (cluster.problem) {
     const head = answered ? `${cluster.name ?? "The node"} does not answer.` : "No node can be reached.";
     return [head, `${lastSeen}The dashboard keeps trying.`];
@@ -35,12 +36,13 @@ export function verdict(store) {
   if (store.isSplit()) return ["The cluster is split.", `${lost} of ${members(there)} are out of reach. ${PARTITION[cluster.partition]}`];
   const whole = there === 1 ? "The only member answers." : `All ${members(there)} answer.`;
   const answering = `${there - lost} of ${members(there)} ${there - lost === 1 ? "answers" : "answer"}`;
-  const detail = lost ? `${answering}: ${troubles(store)}.` : whole;
+  const drains = draining ? ` ${namesOf(recordsIn(store, "draining"))} ${draining === 1 ? "is" : "are"} draining.` : "";
+  const detail = (lost ? `${answering}: ${troubles(store)}.` : whole) + drains;
   const available = ["No member has a service.", "The service is available."][count] ?? `All ${count} services are available.`;
   return [problemsOf(store, there)[0] ?? available, detail];
 }
 
-const recordsIn = (store, state) => [...store.members.values()].map(({ record }) => record).filter((record) => record.state === state);
+const recordsIn = (store, state) => [...store.members.values()].map(({ record }) => record).filter((record) => stateOf(record) === state);
 const namesOf = (records) => (records.length > MOST_NAMES ? String(records.length) : records.map(({ name }) => name).join(", "));
 
 function troubles(store) {

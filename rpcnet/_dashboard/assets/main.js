@@ -35,7 +35,7 @@ function showVerdict() {
   const [head, detail] = verdict(store);
   setText($("verdict"), head);
   setText($("detail"), detail);
-  setText($("reason"), store.isCutOff ? "" : (store.cluster.problem ?? ""));
+  setText($("reason"), store.isCutOff || store.isEmpty() ? "" : (store.cluster.problem ?? ""));
   document.title = `${head} · rpcnet`;
   $("overview").classList.toggle("is-split", store.isSplit());
   $("overview").classList.toggle("is-old", !store.isCurrent());
@@ -67,7 +67,8 @@ function showCounts() {
   STATES.forEach((state, at) => {
     setText(old[at].querySelector("b"), String(counts[state]));
     old[at].classList.toggle("none", !counts[state]);
-    old[at].hidden = (state === "unknown") === store.isCurrent();
+    const isUsual = store.isCurrent() && state !== "unknown" && state !== "draining";
+    old[at].hidden = !counts[state] && !isUsual;
   });
 }
 

@@ -41,6 +41,7 @@ export class MemberMap {
     const names = ["paper", "ink", "soft", "line", "alive", "suspect", "failed", "left"];
     this.colours = Object.fromEntries(names.map((name) => [name, style.getPropertyValue(`--${name}`).trim()]));
     this.colours.slow = this.colours.alive;
+    this.colours.draining = this.colours.alive;
     this.colours.unknown = this.colours.left;
     this.update();
   }
@@ -260,6 +261,13 @@ const SHAPES = {
   },
   slow(context, x, y, size) {
     context.arc(x, y, size, Math.PI / 2, 1.5 * Math.PI);
+    context.fill();
+    context.beginPath();
+    disc(context, x, y, size);
+    context.stroke();
+  },
+  draining(context, x, y, size) {
+    disc(context, x, y, size * 0.4);
     context.fill();
     context.beginPath();
     disc(context, x, y, size);

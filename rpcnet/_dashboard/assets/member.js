@@ -10,6 +10,7 @@ const INTERVAL = 2000;
 const SAYS = {
   alive: "It answers.",
   slow: "It answers, but its event loop is often blocked, so calls prefer other nodes.",
+  draining: "It finishes its running calls, and rejects new ones.",
   suspect: "It did not answer. If it stays silent, it soon counts as failed.",
   failed: "It stopped answering, and gets no calls.",
   left: "It has left the cluster.",

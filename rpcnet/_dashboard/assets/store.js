@@ -1,5 +1,7 @@
 // The page's copy of the cluster's state. The server's feed only sends differences, which the store applies.
 
+import { STATES, stateOf } from "./words.js";
+
 const MOST_EVENTS = 400;
 const MOST_SAMPLES = 300;
 
@@ -60,7 +62,15 @@ export class Store {
   }
 
   markOldMembers() {
-    for (const { record } of this.members.values()) record.isOld = !this.isCurrent();
+    for (const { record } of this.members.values()) {
+      const isStillGone = this.isEmpty() && (record.state === "left" || record.state === "failed");
+      record.isOld = !this.isCurrent() && !isStillGone;
+    }
+  }
+
+  /** Whether the last member has left, which explains why no node answers. */
+  isEmpty() {
+    return !this.isCutOff && Boolean(this.cluster.is_empty);
   }
 
   /** Return the seconds since the members were read. */
@@ -104,8 +114,8 @@ export class Store {
   }
 
   counts() {
-    const counts = { alive: 0, suspect: 0, failed: 0, left: 0, unknown: 0 };
-    for (const { record } of this.members.values()) counts[record.isOld ? "unknown" : record.state] += 1;
+    const counts = Object.fromEntries(STATES.map((state) => [state, 0]));
+    for (const { record } of this.members.values()) counts[stateOf(record)] += 1;
     return counts;
   }
 }

@@ -5,7 +5,7 @@ import { ago, duration, glyph, linkTo, looks, make, number, setText } from "./wo
 
 const ROW = 36; // pixels, as in style.css
 const BEYOND = 6; // extra rows above and below the visible ones
-const SEVERITY = { failed: 0, suspect: 1, slow: 2, alive: 3, left: 4, unknown: 5 };
+const SEVERITY = { failed: 0, suspect: 1, slow: 2, draining: 3, alive: 4, left: 5, unknown: 6 };
 
 const order = new Intl.Collator("en", { numeric: true });
 const vital = (name, show) => ({ value: ({ vitals }) => vitals[VITALS[name]], show, isNumber: true });

@@ -3,7 +3,7 @@
 import { arrange, clock, glyph, linkTo, make, markOf, members, titleOf, verbOf } from "./words.js";
 
 const TOGETHER = 2; // seconds
-const ALONE = new Set(["LoopBlocked"]); // a shared line would drop their details
+const ALONE = new Set(["LoopBlocked", "ProcessRestarted"]); // a shared line would drop their details
 const MOST_NAMES = 3;
 const MOST_LINES = 60;
 

@@ -1,20 +1,28 @@
 // Formatting of names, numbers and times, and small helpers for the DOM.
 
-export const STATES = ["alive", "suspect", "failed", "left", "unknown"];
+export const STATES = ["alive", "draining", "suspect", "failed", "left", "unknown"];
 
-/** Return the state to show for a member: its real state, "slow" if it is alive and reports stalls, or "unknown". */
-export function looks(record) {
+/** Return the one of `STATES` under which a member is counted. */
+export function stateOf(record) {
   if (record.isOld) return "unknown";
-  return record.state === "alive" && record.stall >= 1 ? "slow" : record.state;
+  return record.state === "alive" && record.is_draining ? "draining" : record.state;
+}
+
+/** Return the state to show for a member, which is "slow" if it is alive and reports stalls. */
+export function looks(record) {
+  const state = stateOf(record);
+  return state === "alive" && record.stall >= 1 ? "slow" : state;
 }
 
 const MARK = { NodeJoined: "alive", NodeRecovered: "alive", NodeReplaced: "alive", NodeSuspected: "suspect",
   NodeFailed: "failed", NodeLeft: "left", PartitionSuspected: "suspect", PartitionDetected: "failed",
   PartitionHealed: "alive", SelfIsolated: "failed", LinkDegraded: "suspect", LocalDegraded: "slow",
+  NodeDraining: "draining", ProcessRestarted: "suspect",
   NodeLost: "failed", LoopBlocked: "slow", ContactLost: "failed", ContactRestored: "alive" };
 const VERB = { NodeJoined: "joined", NodeRecovered: "is back", NodeReplaced: "was restarted", NodeReaped: "was forgotten",
   NodeSuspected: "is suspected", NodeFailed: "failed", NodeLeft: "left", NodeUpdated: "changed",
-  NodeLost: "failed or left", LoopBlocked: "was blocked" };
+  NodeLost: "failed or left", LoopBlocked: "was blocked", NodeDraining: "began to drain",
+  ProcessRestarted: "restarted a worker process" };
 const TITLE = { PartitionSuspected: "The cluster may be split", PartitionDetected: "The cluster is split",
   PartitionHealed: "The cluster is whole again", SelfIsolated: "This node is cut off", LinkDegraded: "A network path is broken",
   LocalDegraded: "This node's event loop is blocked", WritableChanged: "The state of this side has changed",
