@@ -46,7 +46,7 @@ from .watcher import Watcher
 _ASSETS = Path(__file__).parent / "assets"
 _PACE = 0.25
 """The least seconds between two messages to a page."""
-_SILENCE = 10.0
+_SILENCE = 1.0
 """Seconds without changes after which a page gets an empty message, which shows that the server is alive."""
 _TIMEOUT = 5.0
 """Seconds that a member has to answer when a page asks for its details."""

@@ -273,3 +273,26 @@ def test_a_dashboard_that_starts_after_three_departures_shows_them(site):
     for name in "cd":
         expect(lines.filter(has_text="failed").get_by_role("link", name=name)).to_have_count(1)
     expect(page.locator("#events")).not_to_contain_text("joined")
+
+
+@pytest.mark.release
+@pytest.mark.skipif(sys.platform == "win32", reason="needs SIGSTOP")
+def test_a_page_notices_within_seconds_that_its_dashboard_is_paused(site):
+    address = free_address()
+    site.node("a", address)
+    dashboard = site.dashboard_process(f"--node={address}")
+    page = site.enter_context(opened(require_chromium(), dashboard.stdout.readline().split()[0]))
+    page.clock.install()
+    page.reload()
+    expect(page.locator("#link")).to_have_text("live")
+    dashboard.send_signal(signal.SIGSTOP)
+    os.waitpid(dashboard.pid, os.WUNTRACED)
+    # The seconds are those of the page's clock, which the test moves. A last message may still be on its way.
+    for _ in range(2):
+        page.clock.run_for(3500)
+    assert page.locator("#verdict").inner_text() == "The dashboard does not answer."
+    assert page.locator("#link").inner_text() != "live"
+    expect(page.locator("#counts li:visible")).to_have_text(["1 unknown"])
+    dashboard.send_signal(signal.SIGCONT)
+    expect(page.locator("#link")).to_have_text("live")
+    expect(page.locator("#verdict")).to_have_text("The service is available.")

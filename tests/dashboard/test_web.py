@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import pairwise
+from pathlib import Path
 from random import Random
 
 import httpx
@@ -17,6 +20,7 @@ from rpcnet import ConfigError, Unavailable
 from rpcnet._builtin.admin_contract import Admin, EventReport, MethodReport, NodeReport
 from rpcnet._dashboard import ClusterSource, web
 from rpcnet._dashboard.server import TOKEN_VARIABLE, check_dashboard, serve_dashboard
+from rpcnet._dashboard.watcher import Watcher
 from rpcnet._net import http as _http
 from rpcnet._util.hidden import Hidden
 from rpcnet.service import rpc
@@ -188,3 +192,16 @@ async def test_the_number_of_connections_is_limited(monkeypatch: pytest.MonkeyPa
         with pytest.raises(httpx.TransportError):
             await client.get("")
         await page.wait_for("members")
+
+
+async def test_an_idle_feed_sends_something_well_before_the_page_calls_it_silent(autojump_clock: object) -> None:
+    script = (Path(web.__file__).parent / "assets/feed.js").read_text("utf-8")
+    patience = int(re.findall(r"SILENT_SECONDS = (\d+)", script)[0])
+    sent_at: list[float] = []
+
+    async def send(_: object) -> None:
+        sent_at.append(trio.current_time())
+
+    with trio.move_on_after(30):
+        await web._Feed(Watcher(World(["a"], Random(1)).source))({}, trio.sleep_forever, send)
+    assert max(later - earlier for earlier, later in pairwise(sent_at)) < patience / 2

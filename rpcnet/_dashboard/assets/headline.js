@@ -26,7 +26,7 @@ export function verdict(store) {
   const there = alive + draining + suspect + failed;
   const lost = suspect + failed;
   const lastSeen = store.readAt ? `The members were last seen ${ago(store.age())} ago. ` : "";
-  if (store.isCutOff) return ["The dashboard does not answer.", `${lastSeen}This page keeps trying.`];
+  if (!store.hasServer()) return ["The dashboard does not answer.", `${lastSeen}This page keeps trying.`];
   if (store.isEmpty()) return [`The last member, ${cluster.name}, has left.`, "The dashboard waits for a node to start."];
   if (cluster.problem) {
     const head = answered ? `${cluster.name ?? "The node"} does not answer.` : "No node can be reached.";

@@ -35,10 +35,11 @@ function showVerdict() {
   const [head, detail] = verdict(store);
   setText($("verdict"), head);
   setText($("detail"), detail);
-  setText($("reason"), store.isCutOff || store.isEmpty() ? "" : (store.cluster.problem ?? ""));
+  setText($("reason"), !store.hasServer() || store.isEmpty() ? "" : (store.cluster.problem ?? ""));
   document.title = `${head} · rpcnet`;
   $("overview").classList.toggle("is-split", store.isSplit());
   $("overview").classList.toggle("is-old", !store.isCurrent());
+  $("overview").classList.toggle("is-silent", store.isSilent);
 }
 
 /** Say in the header whether the data is live, and otherwise how old it is. */
@@ -160,6 +161,11 @@ follow({
   news: (news) => {
     store.take(news);
     if (news.members || news.gone) search.repeat();
+    refresh();
+  },
+  silent: (isSilent) => {
+    if (isSilent === store.isSilent) return;
+    store.setSilent(isSilent);
     refresh();
   },
   lost: () => {

@@ -24,6 +24,7 @@ export class Store {
     this.services = NO_SERVICES;
     this.readAt = null; // when the server last read the members
     this.isCutOff = false; // whether the page has lost its connection to the server
+    this.isSilent = false; // whether the server's messages are overdue on that connection
     this.skew = 0; // seconds by which the server's clock is ahead of the browser's
   }
 
@@ -58,7 +59,17 @@ export class Store {
 
   /** Whether the latest attempt to read the members has succeeded. */
   isCurrent() {
-    return !this.isCutOff && !this.cluster.problem;
+    return this.hasServer() && !this.cluster.problem;
+  }
+
+  hasServer() {
+    return !this.isCutOff && !this.isSilent;
+  }
+
+  /** Note whether the server is silent. The figures stay, because the feed would not send them again. */
+  setSilent(isSilent) {
+    this.isSilent = isSilent;
+    this.markOldMembers();
   }
 
   markOldMembers() {
@@ -70,7 +81,7 @@ export class Store {
 
   /** Whether the last member has left, which explains why no node answers. */
   isEmpty() {
-    return !this.isCutOff && Boolean(this.cluster.is_empty);
+    return this.hasServer() && Boolean(this.cluster.is_empty);
   }
 
   /** Return the seconds since the members were read. */
