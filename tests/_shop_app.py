@@ -19,6 +19,9 @@ class Shop:
     @rpcnet.rpc
     async def price(self) -> None: ...
 
+    @rpcnet.rpc(concurrency=4)
+    async def fast_price(self) -> None: ...
+
     @rpcnet.rpc
     async def search(self) -> None:
         await trio.sleep(0.7)

@@ -106,7 +106,7 @@ async def test_the_page_shows_joining_suspected_and_failed_members(chromium: str
         expect(page.locator("#found")).to_contain_text("column 9")
         page.locator("#events a", has_text="newcomer").first.click()
         expect(page.locator("#member h1")).to_have_text("newcomer")
-        workers = ["ready, pid 4242, 1 call, 0 restarts", "down, 0 calls, 2 restarts"]
+        workers = ["ready, pid 4242, 1 call in progress, 0 restarts", "down, 0 calls in progress, 2 restarts"]
         expect(page.locator("#member-processes dd")).to_have_text(workers)
         expect(page.locator("#state")).to_contain_text("failed")
         expect(page.locator(".counters")).to_contain_text("104,233")

@@ -102,7 +102,7 @@ def test_the_cluster_is_found_through_a_member_that_had_left_and_a_seed_that_was
     expect(states(page)).to_have_text([ALIVE, "e"])
 
 
-def test_calls_that_all_time_out_are_all_shown_as_failing(site):
+def test_calls_that_time_out_are_shown_as_failing_and_cancelled_streams_are_not(site):
     address = free_address()
     site.node("a", address)
     page = look_at(site, f"--node={address}")
@@ -110,6 +110,23 @@ def test_calls_that_all_time_out_are_all_shown_as_failing(site):
     expect(page.locator("#verdict")).to_have_text("100% of the calls to Shop fail.")
     expect(page.locator("#errors")).to_contain_text("Shop.hangDeadlineExceeded")
     check_layout(page, "timeouts")
+
+    with rpcnet.ext.sync.connect(address) as connection:
+        connection.stub(Shop).fast_price()
+        with connection.stub(Shop).watch() as stream:
+            next(stream)
+        page.locator("#table").get_by_role("link", name="a").click()
+        counters = page.locator(".counters")
+        for row in (
+            r"Shop\.fast_price1 finished call, mean [\d.]+ m?s",
+            r"Shop\.fast_price0 of 4 in use",
+            r"Shop\.watch1 finished call, mean [\d.]+ m?s, 1 cancelled",
+            r"Shop\.hang\d+ finished calls, .* \d+ failed",
+            "blocked_bynone",
+        ):
+            expect(counters.locator("dl > div").filter(has_text=re.compile(f"^{row}$"))).to_have_count(1)
+    expect(counters.locator("dd", has_text=re.compile("null|undefined|NaN|object|true|false|^$"))).to_have_count(0)
+    check_layout(page, "member")
 
 
 def test_the_slow_method_comes_first_and_its_history_is_one_click_away(site):

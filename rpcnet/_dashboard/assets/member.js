@@ -7,6 +7,8 @@ import { Timeline } from "./timeline.js";
 import { ago, counted, duration, glyph, looks, make, number, setText } from "./words.js";
 
 const INTERVAL = 2000;
+const OK = 0; // the numbers of two statuses
+const CANCELLED = 1;
 const SAYS = {
   alive: "It answers.",
   slow: "It answers, but its event loop is often blocked, so calls prefer other nodes.",
@@ -101,39 +103,55 @@ export class MemberPage {
     this.processPart.hidden = !processes.length;
     list(this.processes, processes.map(processRow));
     if (report.error) this.counters.replaceChildren(make("p", { class: "note" }, `It does not answer: ${report.error}`));
-    else this.count({ about: { version: report.version, python: report.python, draining: report.draining }, ...statistics, served: served(statistics.served) });
+    else this.count({ about: { version: report.version, python: report.python, draining: report.draining }, ...inWords(statistics) });
   }
 
-  /** Show all counters by group; a group that was opened stays open. */
+  /** Show all counters by group. */
   count(statistics) {
     const loose = Object.entries(statistics).filter(([, value]) => !isGroup(value));
     const groups = Object.entries(statistics).filter(([, value]) => isGroup(value) && Object.keys(value).length);
     const all = [...groups, ["node", Object.fromEntries(loose)]];
-    if (this.counters.children.length !== all.length || !this.counters.querySelector("dl"))
-      this.counters.replaceChildren(...all.map(([name]) => make("section", {}, make("h3", {}, wordsOf(name)), make("dl"))));
+    const titles = all.map(([name]) => name.replaceAll("_", " "));
+    const shown = [...this.counters.querySelectorAll("h3")].map((title) => title.textContent);
+    if (shown.join() !== titles.join())
+      this.counters.replaceChildren(...titles.map((title) => make("section", {}, make("h3", {}, title), make("dl"))));
     all.forEach(([, group], at) => list(this.counters.children[at].lastChild, flat(group)));
   }
 }
 
-/** Summarize the calls of each method in one line. */
-function served(methods = {}) {
-  return Object.fromEntries(Object.entries(methods).map(([name, { statuses, seconds }]) => {
-    const calls = Object.values(statuses).reduce((sum, count) => sum + count, 0);
-    const failed = calls - (statuses[0] ?? 0);
-    return [name, `${tidy(calls)} calls, ${duration(seconds / calls)} each${failed ? `, ${tidy(failed)} failed` : ""}`];
-  }));
+const mapValues = (group, change) => Object.fromEntries(Object.entries(group ?? {}).map(([name, value]) => [name, change(value)]));
+
+/** Return the statistics, with words in place of the values that cannot be read as they are. */
+function inWords(statistics) {
+  const [blocker, seconds] = statistics.blocked_by ?? [];
+  return {
+    ...statistics,
+    served: mapValues(statistics.served, servedLine),
+    method_slots: mapValues(statistics.method_slots, ([running, slots]) => `${running} of ${slots} in use`),
+    blocked_by: blocker && `${blocker} for ${duration(seconds)}`,
+  };
+}
+
+/** Summarize the finished calls of a method. Cancelling is how a caller ends a stream, so it is no failure. */
+function servedLine({ statuses, seconds }) {
+  const calls = Object.values(statuses).reduce((sum, count) => sum + count, 0);
+  const cancelled = statuses[CANCELLED] ?? 0;
+  const failed = calls - cancelled - (statuses[OK] ?? 0);
+  const parts = [counted(calls, "finished call"), `mean ${duration(seconds / calls)}`];
+  if (cancelled) parts.push(`${textOf(cancelled)} cancelled`);
+  if (failed) parts.push(`${textOf(failed)} failed`);
+  return parts.join(", ");
 }
 
 function processRow({ pool, index, pid, state, calls, restarts }) {
-  return [`${pool} ${index}`, `${state}${pid ? `, pid ${pid}` : ""}, ${counted(calls, "call")}, ${counted(restarts, "restart")}`];
+  return [`${pool} ${index}`, `${state}${pid ? `, pid ${pid}` : ""}, ${counted(calls, "call")} in progress, ${counted(restarts, "restart")}`];
 }
 
 const isGroup = (value) => value !== null && typeof value === "object" && !Array.isArray(value);
-const wordsOf = (name) => name.replaceAll("_", " ");
 
+/** Return the rows of a group. Their names stay as they are, because many are the names of services and methods. */
 function flat(group, prefix = "") {
-  return Object.entries(group).flatMap(([name, value]) =>
-    isGroup(value) ? flat(value, `${prefix}${wordsOf(name)} · `) : [[prefix + wordsOf(name), value]]);
+  return Object.entries(group).flatMap(([name, value]) => (isGroup(value) ? flat(value, `${prefix}${name} · `) : [[prefix + name, value]]));
 }
 
 function list(place, rows) {
@@ -142,7 +160,13 @@ function list(place, rows) {
     place.replaceChildren(...rows.map(([name]) => make("div", {}, make("dt", {}, name), make("dd"))));
     place.dataset.names = names;
   }
-  rows.forEach(([, value], at) => setText(place.children[at].lastChild, typeof value === "number" ? tidy(value) : String(value)));
+  rows.forEach(([, value], at) => setText(place.children[at].lastChild, textOf(value)));
 }
 
-const tidy = (value) => (Number.isInteger(value) ? value.toLocaleString("en") : number(value));
+function textOf(value) {
+  if (value == null) return "none";
+  if (Array.isArray(value)) return value.map(textOf).join(value.some(Array.isArray) ? "; " : ", ") || "none";
+  if (typeof value === "boolean") return value ? "yes" : "no";
+  if (typeof value === "number") return Number.isInteger(value) ? value.toLocaleString("en") : number(value);
+  return String(value);
+}
