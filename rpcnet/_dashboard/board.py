@@ -14,6 +14,14 @@ The rules of this file:
 * While the members cannot be read, ``cluster`` has a ``problem``, and the page marks the members with their age.
 * Events are lost while no node can be reached, and while the dashboard changes to another node. So the board compares
   the members with the events that it has, and adds an event for each departure that it has missed.
+* Nodes keep no history of events. So the first list of members becomes a note that earlier events are unknown, and an
+  event for each member that is listed as gone. The other members get no event: a node only knows since when it has
+  seen them alive, and that is not when they joined.
+* The cluster has no events for a drain, or for the restart of a worker process. The board derives them from what the
+  nodes say about themselves.
+* Nobody can report that the last member has left. So if that member drains and then falls silent, it counts as left.
+* Pages sort events by time, but the computed time of an event includes its delay in the network. So an event is never
+  dated before an earlier event of the same stream, or about the same member.
 """
 
 from __future__ import annotations
@@ -44,7 +52,7 @@ SERVICE_MEMORY = 3600.0
 _SAME_MOMENT = 2.0
 """Seconds by which two times may differ and still count as the same moment.
 
-The time of an event and the start of a member's state are computed from an age, so they include the report's delay.
+The start of a member's state is computed from an age, so it includes the report's delay.
 """
 _AFTER_OUTAGE = 30.0
 """Seconds after an outage in which a member that turns out to be gone counts as lost in that outage."""
@@ -77,7 +85,7 @@ class _Joined:
 
     name: str
     boot_id: int | None
-    """Changes when the member restarts."""
+    """Changes when the member restarts. None if the member is only known from the first list of members."""
     was_absent: bool = False
     """Whether the member was not present in the latest list of members."""
 
@@ -111,11 +119,13 @@ class Board:
     _joined: dict[str, _Joined] = attrs.field(factory=dict, init=False)
     """The members that have joined, and have not failed or left since, by their ids."""
     _last_event_at: float = attrs.field(default=-math.inf, init=False)
-    """The time of the event that has arrived last."""
+    """The time of the latest event of the current stream."""
     _lost_contact_at: float = attrs.field(default=-math.inf, init=False)
     """When the latest series of failed attempts to read the members began."""
     _without_contact_at: float = attrs.field(default=-math.inf, init=False)
     """When the latest of these attempts failed."""
+    _restarts: dict[str, dict[tuple[str, int], int]] = attrs.field(factory=dict, init=False)
+    """For each member, the latest number of restarts of each of its worker processes, by pool and index."""
     _served_at: dict[str, float] = attrs.field(factory=dict, init=False)
     """When each service was last seen on a member, for ``SERVICE_MEMORY``."""
 
@@ -129,7 +139,7 @@ class Board:
         """Record why the members could not be read, and remove the figures that only their list provides."""
         if self.cluster.get("problem") is None and self.read_at is not None:
             self._lost_contact_at = now
-            self._add_event("ContactLost", now, detail=f"{self.cluster.get('name')} does not answer")
+            self._explain_silence(now)
         self._without_contact_at = now
         self.take_cluster({**self.cluster, "problem": problem})
         for member in self.members.values():
@@ -138,6 +148,23 @@ class Board:
                 member.vitals_changed = self._next_change()
         self._update_services(now)
 
+    def _explain_silence(self, now: float) -> None:
+        """Add an event that says why the asked node has stopped answering."""
+        node_id = self.cluster.get("here", "")
+        name = self.cluster.get("name", "")
+        report = next((report for report in self._reports if report.id == node_id), None)
+        if report is None or not (node_id in self.calls.draining or report.state is NodeState.LEFT):
+            self._add_event("ContactLost", now, detail=f"{name} does not answer")
+        elif self._joined.keys() - {node_id}:
+            self._add_event("ContactLost", now, detail=f"{name} has shut down")
+        else:
+            if self._joined.pop(node_id, None) is not None:
+                self._add_event("NodeLeft", now, node_id, name, detail="it drained, and then stopped answering")
+            left = attrs.evolve(report, state=NodeState.LEFT)
+            self._reports[self._reports.index(report)] = left
+            self._take_member(left, now)
+            self.take_cluster({**self.cluster, "is_empty": True})
+
     def take_members(self, members: Iterable[MemberReport], now: float) -> None:
         """Replace all members. A member that is not in the list is removed.
 
@@ -145,14 +172,19 @@ class Board:
             members: the members, as the node reports them.
             now: the current time of day.
         """
-        if self.cluster.get("problem") is not None and self.read_at is not None:
+        had_lost_contact = self.cluster.get("problem") is not None and not self.cluster.get("is_empty")
+        if had_lost_contact and self.read_at is not None:
             self._add_event("ContactRestored", now)
-        self.read_at = now
         current = {member.id: member for member in members}
+        self.calls.draining &= {member.id for member in current.values() if member.state not in _DEPARTURES}
+        if self.read_at is None:
+            self._begin_history(current.values(), now)
+        self.read_at = now
         for gone in [node_id for node_id in self.members if node_id not in current]:
             del self.members[gone]
             self._next_change()  # No part stores this number. It only makes the readers look for members that are gone.
         for member in current.values():
+            self._add_drain(member, now)
             self._take_member(member, now - member.age)
         self._reports = list(current.values())
         self._add_missed_departures(current, now)
@@ -161,6 +193,39 @@ class Board:
             if member.state is not NodeState.LEFT:
                 self._served_at.update(dict.fromkeys(member.services, now))
         self._update_services(now)
+
+    def _begin_history(self, members: Iterable[MemberReport], now: float) -> None:
+        """Add what the first list of members says about the past."""
+        for member in sorted(members, key=lambda member: -member.age):
+            if member.state in _DEPARTURES:
+                self._add_event(_DEPARTURES[member.state], now - member.age, member.id, member.name)
+            else:
+                self._joined[member.id] = _Joined(member.name, boot_id=None)
+        detail = "Earlier events are unknown"
+        if self.events:
+            detail += ", except for departures, which are dated by when the asked node learnt of them"
+        self._add_event("WatchBegan", now, detail=detail)
+
+    def _add_drain(self, member: MemberReport, now: float) -> None:
+        """Add an event if a member has begun to drain, unless its departure has been reported already."""
+        known = self.members.get(member.id)
+        was_draining = known is not None and known.record["is_draining"]
+        if member.id in self.calls.draining and not was_draining and member.id in self._joined:
+            self._add_event("NodeDraining", now, member.id, member.name)
+
+    def _add_restarts(self, now: float) -> None:
+        """Add an event for each worker process whose count of restarts has grown."""
+        self._restarts = {node_id: counts for node_id, counts in self._restarts.items() if node_id in self._joined}
+        for node_id, processes in self.calls.processes.items():
+            if node_id not in self._joined:
+                continue
+            counts = {(process["pool"], process["index"]): process["restarts"] for process in processes}
+            earlier = self._restarts.get(node_id, {})
+            for (pool, index), count in counts.items():
+                if count > earlier.get((pool, index), count):
+                    detail = f"process {index} of {pool} had ended or was stuck"
+                    self._add_event("ProcessRestarted", now, node_id, self._joined[node_id].name, detail=detail)
+            self._restarts[node_id] = counts
 
     def _add_missed_departures(self, current: Mapping[str, MemberReport], now: float) -> None:
         """Add an event for each member that is gone without one. The second list decides, since events can be late."""
@@ -201,6 +266,7 @@ class Board:
             "name": member.name,
             "address": member.address,
             "state": member.state.value,
+            "is_draining": member.id in self.calls.draining,
             "since": round(since, 1),
             "stall": member.stall,
             "tags": member.tags,
@@ -227,40 +293,43 @@ class Board:
         load = self.calls.load_of(member)
         return [phi, load, rounded(member.rtt), *(no_figures if rates is None else rates.row())]
 
-    def knows(self, event: EventReport) -> bool:
-        """Return whether an event is a ``NodeJoined`` that the board already has.
+    def begin_stream(self) -> None:
+        """Prepare for a new stream of events, whose first events may be older than those of the previous stream."""
+        self._last_event_at = -math.inf
 
-        Each new stream of events begins with a ``NodeJoined`` for every member, so a reconnect would repeat them.
-        """
-        node = _node_of(event)
-        joined = self._joined.get(node.get("id", ""))
-        if event.kind != "NodeJoined" or joined is None:
-            return False
-        # If the board shows the member as gone, then the event is news: the member has come back.
-        return joined.boot_id == node.get("boot_id") and not joined.was_absent
-
-    def take_event(self, event: EventReport, now: float) -> None:
-        """Add an event."""
+    def take_event(self, event: EventReport, now: float) -> bool:
+        """Add the next event of the current stream, unless the board has it already. Return whether it was added."""
         node = _node_of(event)
         node_id = node.get("id", "")
-        time = now - event.age
-        # Events arrive in their true order, but pages sort them by time. Different delays must not swap two of them.
-        if time < self._last_event_at < time + _SAME_MOMENT:
-            time = self._last_event_at
+        # Each new stream begins with a `NodeJoined` for every member, which is only news if the member has come back.
+        joined = self._joined.get(node_id)
+        if event.kind == "NodeJoined" and joined is not None:
+            is_same_run = joined.boot_id in (None, node.get("boot_id"))
+            if is_same_run and not joined.was_absent:
+                joined.boot_id = node.get("boot_id")
+                return False
+
+        time = max(now - event.age, self._last_event_at)
         self._last_event_at = time
-        if event.kind == "NodeJoined" and node_id in self._joined:
-            self._add_loss(node_id, self._joined[node_id], time)  # Its departure was missed.
+        if event.kind == "NodeJoined" and joined is not None:
+            self._add_loss(node_id, joined, time)  # Its departure was missed.
+        if event.kind in ("NodeJoined", "NodeReplaced"):
+            self.calls.draining.discard(node_id)  # That was an earlier run of the member.
         if event.kind in ("NodeJoined", "NodeRecovered", "NodeReplaced"):
             self._joined[node_id] = _Joined(node.get("name", ""), node.get("boot_id"))
         elif event.kind in ("NodeFailed", "NodeLeft", "NodeReaped"):
             self._joined.pop(node_id, None)
         self._add_event(event.kind, time, node_id, node.get("name", ""), text=event.text, detail=detail_of(event))
+        return True
 
     def _add_event(
         self, kind: str, time: float, node_id: str = "", name: str = "", *, text: str = "", detail: str = ""
     ) -> None:
+        if node_id:
+            time = max([time, *(event["time"] for _, event in self.events if event["node"] == node_id)])
+        number = self._next_change()
         data = {"kind": kind, "time": round(time, 3), "node": node_id, "name": name, "text": text, "detail": detail}
-        self.events.append((self._next_change(), data))
+        self.events.append((number, {"number": number, **data}))
 
     def sample(self, now: float) -> None:
         """Add a sample of the current call rates: of all calls, of the busiest services, and of the worst methods."""
@@ -275,6 +344,7 @@ class Board:
         sample = {"time": round(now, 1), "all": total_row, "services": rows, "methods": methods}
         sample["omits_methods"] = len(methods) < len(called)  # Otherwise a method that is missing had no calls.
         self.samples.append((self._next_change(), sample))
+        self._add_restarts(now)
         self._update_services(now)  # The tables show call rates too.
 
     def _next_change(self) -> int:

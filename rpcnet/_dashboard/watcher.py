@@ -22,14 +22,16 @@ import attrs
 import trio
 
 from rpcnet._builtin.admin_contract import Admin
+from rpcnet._core.builtin_contracts import Reflection
 from rpcnet._handlers.call_listing import CallReport
 from rpcnet._net.environment import current_environment
-from rpcnet.errors import RpcNetError
+from rpcnet.errors import NotFound, RpcNetError
 from rpcnet.events import NodeState
+from rpcnet.service import Shape
 
 from .board import Board
 from .figures import CallBook, served_in
-from .services import MOST_CALLS
+from .services import LONG_CALL, MOST_CALLS
 
 MOST_WORKERS = 128
 """The number of workers that are asked for their call rates; if there are more, the first ones by name."""
@@ -64,6 +66,8 @@ class ClusterSource:
     """Returns the stub for the node whose view is shown. If that node has gone, it may return another node's stub."""
     admin_of: Callable[[str], Admin]
     """Returns the stub for any node, by its id."""
+    reflection_of: Callable[[str], Reflection] | None = None
+    """Returns the stub that describes a node's methods. Without it, a hung call cannot be told from an open stream."""
 
 
 class Watcher:
@@ -113,18 +117,28 @@ class Watcher:
             nursery.start_soon(self._poll_members)
             nursery.start_soon(self._poll_workers)
 
+    async def _wait_for_members(self) -> None:
+        """Wait until the members have been read once."""
+        while self.board.read_at is None:
+            await self.wait_changed()
+
     async def _listen(self) -> None:
         """Add the cluster's events to the board. If the stream ends or fails, open another."""
+        await self._wait_for_members()  # They tell the board which of the first events are no news.
         while True:
+            self.board.begin_stream()
             self._listening = trio.CancelScope()
             with _logged_failures("tells no events"), self._listening:
-                async with self.source.here().events() as events:
+                here = self.source.here()
+                report = await here.info()
+                self.board.calls.take_draining(report.id, is_draining=report.draining)
+                async with here.events() as events:
                     async for event in events:
-                        # Each new stream begins with a `NodeJoined` for every member, which must not be shown twice.
-                        if not self.board.knows(event):
-                            self.board.take_event(event, _time_of_day())
+                        if self.board.take_event(event, _time_of_day()):
                             self._happened.set()
                             self._wake_pages()
+                # A node ends the stream when it begins to drain. An idle node is gone before any poll could see that.
+                self.board.calls.take_draining(report.id, is_draining=True)
             await trio.sleep(_MEMBERS_INTERVAL)
 
     async def _poll_members(self) -> None:
@@ -186,12 +200,13 @@ class Watcher:
 
     async def _poll_workers(self) -> None:
         """Ask the nodes about their calls at intervals, and add a point to the charts each time."""
-        while self.board.read_at is None:
-            await self.wait_changed()
+        await self._wait_for_members()
         while True:
             workers = self._alive(has_services=True)[:MOST_WORKERS]
             others = self._alive(has_services=False)
             await ask_workers(self.source.admin_of, workers, self.board.calls, others, is_viewed=self._viewers > 0)
+            if self.source.reflection_of is not None:
+                await find_streams(self.source.reflection_of, self.board.calls)
             self.board.sample(_time_of_day())
             self._wake_pages()
             await self._pause(_CALLS_INTERVAL, trio.sleep_forever)  # No event makes this poll come early.
@@ -236,6 +251,7 @@ async def ask_workers(
             with _logged_failures(f"{node_id} does not tell its calls"), trio.move_on_after(_TIMEOUT):
                 admin = admin_of(node_id)
                 report = await admin.info()
+                calls.take_draining(node_id, is_draining=report.draining)
                 served = served_in(report.statistics)
                 if node_id in asked or served:
                     calls.take(node_id, served, trio.current_time())
@@ -249,6 +265,27 @@ async def ask_workers(
     async with trio.open_nursery() as nursery:
         for node_id in (*workers, *others):
             nursery.start_soon(ask, node_id)
+
+
+async def find_streams(reflection_of: Callable[[str], Reflection], calls: CallBook) -> None:
+    """Ask the nodes which of their long calls are streams. Each node is asked once about each such method."""
+    limiter = trio.CapacityLimiter(_AT_ONCE)
+
+    async def ask(node_id: str, method: str) -> None:
+        async with limiter:
+            with _logged_failures(f"{node_id} does not describe {method}"):
+                try:
+                    shape = (await reflection_of(node_id).describe(method))["shape"]
+                except NotFound:  # A periodic method is not part of its service's contract.
+                    shape = Shape.UNARY.value
+                calls.is_stream.setdefault(node_id, {})[method] = shape != Shape.UNARY.value
+
+    with trio.move_on_after(_TIMEOUT):
+        async with trio.open_nursery() as nursery:
+            for node_id, oldest in calls.oldest.items():
+                long_methods = {call.method for call in oldest if call.age >= LONG_CALL}
+                for method in long_methods.difference(calls.is_stream.get(node_id, ())):
+                    nursery.start_soon(ask, node_id, method)
 
 
 async def _oldest_calls(admin: Admin) -> list[CallReport]:

@@ -81,18 +81,17 @@ def test_a_slow_page_gets_only_the_latest_state() -> None:
     assert {event["time"] for event in news["events"]} == {NOON - 1}
 
 
-def test_an_existing_member_is_announced_once() -> None:
+def test_a_join_is_only_news_if_the_member_was_gone() -> None:
     board = Board()
     joined, failed = (EventReport(kind, 0.0, "", {"node": {"id": "1"}}) for kind in ("NodeJoined", "NodeFailed"))
     board.take_members([ALIVE], NOON)
-    assert not board.knows(joined)
-    board.take_event(joined, NOON)
-    assert board.knows(joined)
+    assert not board.take_event(joined, NOON)  # it was there before the dashboard
     board.take_members([attrs.evolve(ALIVE, state=NodeState.FAILED)], NOON)
-    assert not board.knows(joined)  # it has returned, although its failure was never reported
+    assert board.take_event(joined, NOON)  # it has returned, although its failure was never reported
+    assert not board.take_event(joined, NOON)
     board.take_members([ALIVE], NOON)
     board.take_event(failed, NOON)
-    assert not board.knows(joined)
+    assert board.take_event(joined, NOON)
 
 
 def test_call_rates_follow_from_two_readings() -> None:
@@ -167,19 +166,19 @@ def test_an_outage_and_the_departures_that_it_has_hidden_become_events() -> None
     for seconds in (20, 21, 22):
         board.take_members([OTHER, attrs.evolve(third, state=NodeState.LEFT)], NOON + seconds)
         board.take_cluster({"problem": None})
-        if not board.knows(joined(OTHER, 2)):
-            board.take_event(joined(OTHER, 2), NOON + seconds)
+        board.take_event(joined(OTHER, 2), NOON + seconds)
     assert told(board) == ["ContactLost", "ContactRestored", "NodeLost b", "NodeJoined b", "NodeLost a", "NodeLeft c"]
 
 
 def test_a_failure_is_told_once_even_if_its_event_is_later_than_the_members() -> None:
     board = Board()
     failed = attrs.evolve(ALIVE, state=NodeState.FAILED)
+    board.take_members([], NOON)
     board.take_event(joined(ALIVE, 1), NOON)
     board.take_members([failed], NOON)
     board.take_event(attrs.evolve(joined(ALIVE, 1), kind="NodeFailed"), NOON)
     board.take_members([failed], NOON + 1)
-    assert told(board) == ["NodeJoined a", "NodeFailed a"]
+    assert told(board) == ["WatchBegan", "NodeJoined a", "NodeFailed a"]
 
 
 def listed(board: Board) -> list[tuple[str, float]]:
@@ -188,17 +187,20 @@ def listed(board: Board) -> list[tuple[str, float]]:
     return [(event["kind"], event["time"]) for event in events]
 
 
-@pytest.mark.parametrize("delay", [0.005, 1.5])
+@pytest.mark.parametrize("delay", [0.005, 1.5, 30])
 def test_events_keep_their_order_if_the_first_one_was_delayed_on_its_way(delay: float) -> None:
     board = Board()
-    for kind, age in ("NodeSuspected", 0.0), ("NodeFailed", delay - 0.001), ("NodeRecovered", delay - 0.002):
-        board.take_event(attrs.evolve(joined(ALIVE, 1), kind=kind, age=age), NOON + delay)
-    assert [kind for kind, _ in listed(board)] == ["NodeSuspected", "NodeFailed", "NodeRecovered"]
+    board.take_event(attrs.evolve(joined(ALIVE, 1), kind="NodeFailed"), NOON + delay)
+    board.take_event(EventReport("PartitionDetected", delay - 0.001, "", {}), NOON + delay)
+    board.begin_stream()
+    board.take_event(attrs.evolve(joined(ALIVE, 1), age=delay - 0.002), NOON + delay)
+    assert [kind for kind, _ in listed(board)] == ["NodeFailed", "PartitionDetected", "NodeJoined"]
 
 
 def test_an_old_event_from_a_new_stream_keeps_its_time() -> None:
     board = Board()
     board.take_event(attrs.evolve(joined(ALIVE, 1), kind="NodeFailed"), NOON)
+    board.begin_stream()
     board.take_event(attrs.evolve(joined(OTHER, 1), age=60.0), NOON + 5)
     assert listed(board) == [("NodeJoined", NOON - 55), ("NodeFailed", NOON)]
 
@@ -221,3 +223,50 @@ def test_figures_expire_even_if_no_poll_of_their_worker_ends() -> None:
     assert book.of_methods()["shop.order"].calls == 1
     book.expire(15.0)
     assert book.of_methods() == {}
+
+
+@pytest.mark.parametrize(
+    ("others", "is_draining", "kind", "detail"),
+    [
+        ([], False, "ContactLost", "a does not answer"),
+        ([OTHER], True, "ContactLost", "a has shut down"),
+        ([attrs.evolve(OTHER, state=NodeState.LEFT)], True, "NodeLeft", "it drained, and then stopped answering"),
+    ],
+)
+def test_silence_only_means_that_all_have_left_after_the_drain_of_the_last_member(
+    others: list[MemberReport], is_draining: bool, kind: str, detail: str
+) -> None:
+    board = Board()
+    board.take_members([ALIVE, *others], NOON)
+    board.take_cluster({"here": "1", "name": "a", "problem": None})
+    board.events.clear()
+    board.calls.take_draining("1", is_draining=is_draining)
+    for seconds in (5, 10):
+        board.lose_contact("nobody listens there", NOON + seconds)
+    assert [(event["kind"], event["detail"]) for _, event in board.events] == [(kind, detail)]
+    assert board.cluster.get("is_empty", False) is (kind == "NodeLeft")
+
+
+def test_a_drain_is_told_once_and_ends_with_a_restart() -> None:
+    board = Board()
+    board.take_members([ALIVE], NOON)
+    board.calls.take_draining("1", is_draining=True)
+    for seconds in (1, 2):
+        board.take_members([ALIVE], NOON + seconds)
+    assert board.members["1"].record["is_draining"]
+    board.take_event(attrs.evolve(joined(ALIVE, 2), kind="NodeReplaced"), NOON + 3)
+    board.take_members([ALIVE], NOON + 3)
+    assert not board.members["1"].record["is_draining"]
+    assert told(board) == ["WatchBegan", "NodeDraining a", "NodeReplaced a"]
+
+
+def test_only_new_restarts_of_worker_processes_become_events() -> None:
+    board = Board()
+    board.take_members([ALIVE], NOON)
+    for restarts in (3, 3, None, 4, 4, 0):  # None: the node misses a poll. At the end, the node itself has restarted.
+        board.calls.miss("1")
+        if restarts is not None:
+            process = {"pool": "shop:Orders", "index": 0, "state": "ready", "restarts": restarts}
+            board.calls.take_statistics("1", {"processes": [process]}, 0.0)
+        board.sample(NOON)
+    assert told(board) == ["WatchBegan", "ProcessRestarted a"]

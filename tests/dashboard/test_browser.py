@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
+import attrs
 import pytest
 import trio
 from _fake_cluster import PROCESSES, World, WorldAdmin
@@ -75,6 +76,7 @@ async def test_the_page_shows_joining_suspected_and_failed_members(chromium: str
     def see(page: Page) -> None:
         verdict, table, events = page.locator("#detail"), page.locator("#table"), page.locator("#events")
         expect(verdict).to_have_text("All 9 members answer.")
+        expect(events.locator("li p")).to_have_text(["The dashboard began to watchEarlier events are unknown"])
         trio.from_thread.run_sync(world.hold_call, "lead", "search.find", 12)
         cells = ["search.find", "running", "12 s", "48 s", "<b>web</b>", "lead", "4242 (worker 0)", "lead-0"]
         expect(page.locator("#oldest tbody tr > *")).to_have_text(cells)
@@ -89,6 +91,10 @@ async def test_the_page_shows_joining_suspected_and_failed_members(chromium: str
         trio.from_thread.run_sync(world.become, "newcomer", "NodeFailed", ": not refuted")
         expect(row).to_contain_text("failed")
         expect(events.locator("li").first).to_contain_text("newcomer failed")
+        # The first event was delayed in the network, and the others at the node, which reports that as their age.
+        for text, age in (("ping", 0.0), ("pong", 9.0), ("ping", 8.0)):
+            trio.from_thread.run_sync(world.tell, "UserEvent", None, text, age)
+        expect(events.locator("li:nth-child(-n+4) p > :first-child")).to_have_text(["ping", "pong", "ping", "newcomer"])
 
         page.keyboard.press("/")
         page.keyboard.type("zone=us")
@@ -100,7 +106,7 @@ async def test_the_page_shows_joining_suspected_and_failed_members(chromium: str
         expect(page.locator("#found")).to_contain_text("column 9")
         page.locator("#events a", has_text="newcomer").first.click()
         expect(page.locator("#member h1")).to_have_text("newcomer")
-        workers = ["ready, pid 4242, 1 call, 0 restarts", "down, 0 calls, 2 restarts"]
+        workers = ["ready, pid 4242, 1 call in progress, 0 restarts", "down, 0 calls in progress, 2 restarts"]
         expect(page.locator("#member-processes dd")).to_have_text(workers)
         expect(page.locator("#state")).to_contain_text("failed")
         expect(page.locator(".counters")).to_contain_text("104,233")
@@ -160,6 +166,34 @@ async def test_the_first_screen_shows_the_problems_of_services(chromium: str, mo
 
 
 @pytest.mark.slow
+async def test_the_headline_names_a_single_failure_a_hung_call_and_failed_members(
+    chromium: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = World(NAMES[:3], Random(1))
+    for node_id, member in world.members.items():
+        world.members[node_id] = attrs.evolve(member, services=["search"])
+
+    def see(page: Page) -> None:
+        verdict = page.locator("#verdict")
+        trio.from_thread.run_sync(world.hold_call, "lead", "search.watch", 7200)
+        expect(page.locator("#oldest")).to_contain_text("search.watch")
+        expect(page.locator("#services").get_by_role("row", name="search").locator("td").nth(1)).to_have_text("0")
+        expect(verdict).to_have_text("The service is available.")
+        trio.from_thread.run_sync(world.become, "worker-1", "NodeFailed")
+        expect(verdict).to_have_text("1 of 3 members has failed.")
+        trio.from_thread.run_sync(world.fail_calls, "lead", "search.find", Status.INTERNAL, 1)
+        expect(verdict).to_have_text("1 call to search failed in the last minute.")
+        trio.from_thread.run_sync(world.hold_call, "lead", "search.<b>find</b>", 180)
+        expect(verdict).to_have_text("A call to search.<b>find</b> on lead has not ended after 3 min.")
+        trio.from_thread.run_sync(world.become, "worker-2", "NodeFailed")
+        expect(verdict).to_have_text("2 of 3 members have failed.")
+        expect(page.locator("#detail")).to_have_text("1 of 3 members answers: worker-1, worker-2 failed.")
+
+    monkeypatch.setattr(watcher, "_CALLS_INTERVAL", 0.2)
+    await show(chromium, world, see, DESK)
+
+
+@pytest.mark.slow
 async def test_the_page_claims_nothing_before_and_after_it_gets_news(
     chromium: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -206,8 +240,9 @@ async def test_a_click_works_even_if_the_page_changes_meanwhile(chromium: str) -
         expect(service).to_have_attribute("aria-pressed", "false")
         click(service)
         expect(service).to_have_attribute("aria-pressed", "true")
-        click(page.locator("#events").get_by_role("link", name="lead"))
-        expect(page.locator("#member h1")).to_have_text("lead")
+        trio.from_thread.run_sync(world.add, "newcomer")
+        click(page.locator("#events").get_by_role("link", name="newcomer"))
+        expect(page.locator("#member h1")).to_have_text("newcomer")
 
     await show(chromium, world, see, DESK)
 

@@ -1,6 +1,9 @@
 """What a browser shows while real nodes die, hang, drain and return."""
 
+import os
 import re
+import signal
+import subprocess
 import sys
 from contextlib import ExitStack, suppress
 
@@ -88,6 +91,9 @@ def test_the_cluster_is_found_through_a_member_that_had_left_and_a_seed_that_was
     expect(states(page)).to_have_text([ALIVE, "a", "left", "b"])
     a.terminate()
     a.wait()
+    expect(page.locator("#verdict")).to_have_text("The last member, a, has left.")
+    expect(states(page)).to_have_text(["left", "a", "left", "b"])
+    expect(page.locator("#events")).not_to_contain_text("does not answer")
     other = site.node("d", second)
     expect(states(page)).to_have_text([ALIVE, "d"])
     other.terminate()
@@ -96,7 +102,7 @@ def test_the_cluster_is_found_through_a_member_that_had_left_and_a_seed_that_was
     expect(states(page)).to_have_text([ALIVE, "e"])
 
 
-def test_calls_that_all_time_out_are_all_shown_as_failing(site):
+def test_calls_that_time_out_are_shown_as_failing_and_cancelled_streams_are_not(site):
     address = free_address()
     site.node("a", address)
     page = look_at(site, f"--node={address}")
@@ -104,6 +110,23 @@ def test_calls_that_all_time_out_are_all_shown_as_failing(site):
     expect(page.locator("#verdict")).to_have_text("100% of the calls to Shop fail.")
     expect(page.locator("#errors")).to_contain_text("Shop.hangDeadlineExceeded")
     check_layout(page, "timeouts")
+
+    with rpcnet.ext.sync.connect(address) as connection:
+        connection.stub(Shop).fast_price()
+        with connection.stub(Shop).watch() as stream:
+            next(stream)
+        page.locator("#table").get_by_role("link", name="a").click()
+        counters = page.locator(".counters")
+        for row in (
+            r"Shop\.fast_price1 finished call, mean [\d.]+ m?s",
+            r"Shop\.fast_price0 of 4 in use",
+            r"Shop\.watch1 finished call, mean [\d.]+ m?s, 1 cancelled",
+            r"Shop\.hang\d+ finished calls, .* \d+ failed",
+            "blocked_bynone",
+        ):
+            expect(counters.locator("dl > div").filter(has_text=re.compile(f"^{row}$"))).to_have_count(1)
+    expect(counters.locator("dd", has_text=re.compile("null|undefined|NaN|object|true|false|^$"))).to_have_count(0)
+    check_layout(page, "member")
 
 
 def test_the_slow_method_comes_first_and_its_history_is_one_click_away(site):
@@ -153,12 +176,17 @@ def test_a_hung_call_stays_visible_behind_many_streams_and_while_its_node_drains
         expect(hung).to_contain_text("running")
         expect(page.locator("#methods")).to_contain_text("Shop.price")
         expect(page.locator("#oldest tbody tr")).to_have_count(10)
+        if release is not None:  # This takes a minute. The streams are older, but are meant to stay open.
+            expect(page.locator("#verdict")).to_contain_text("A call to Shop.hang on b has not ended", timeout=180_000)
     worker.terminate()
     expect(page.locator("#verdict")).to_have_text("No node answers for Shop.")
     age = hung.locator("td").nth(1)
     for _ in range(2):  # The node still reports the call.
         expect(age).not_to_have_text(age.inner_text())
     expect(hung).to_contain_text("running")
+    expect(states(page)).to_have_text(["draining", "b", ALIVE, "a"])
+    expect(page.locator("#detail")).to_have_text("All 2 members answer. b is draining.")
+    expect(page.locator("#events")).to_contain_text("b began to drain")
     check_layout(page, "draining")
 
     worker.kill()
@@ -183,12 +211,105 @@ def test_a_method_that_has_blocked_its_node_is_named_when_the_node_is_back(site)
 
 @pytest.mark.release
 @pytest.mark.skipif(sys.platform == "win32", reason="worker processes need POSIX")
-def test_a_worker_process_that_is_blocked_by_its_only_call_is_not_ready(site):
+def test_a_killed_worker_process_is_an_event_and_a_blocked_one_is_not_ready(site):
     address = free_address()
     site.node("a", address, [], "--workers=2")
     page = look_at(site, f"--node={address}")
+    expect(page.locator("#pools")).to_contain_text("2 of 2 ready")
+    with rpcnet.ext.sync.connect(address) as connection:
+        os.kill(connection.stub(rpcnet.Admin).info().statistics["processes"][1]["pid"], signal.SIGKILL)
+    expect(page.locator("#events")).to_contain_text("a restarted a worker processprocess 1 of _shop_app:Shop had ended")
     expect(page.locator("#pools")).to_contain_text("2 of 2 ready")
     site.caller(address, "block", interval=600)
     expect(page.locator("#pools")).to_contain_text("1 of 2 ready, 1 blocked")
     expect(page.locator("#verdict")).to_have_text("Worker processes of _shop_app:Shop: 1 blocked.")
     check_layout(page, "worker")
+
+
+@pytest.mark.release
+def test_the_dashboard_starts_while_its_node_is_down(site):
+    first, second = free_address(), free_address()
+    waiting = site.dashboard_process(f"--node={first}", stderr=subprocess.PIPE)
+    url, _, problem = waiting.stderr.readline().partition(" waits: ")
+    assert first in problem
+    page = site.enter_context(opened(require_chromium(), url))
+    expect(page.locator("#verdict")).to_have_text("No node can be reached.")
+    expect(page.locator("#reason")).to_contain_text(first)
+    a = site.node("a", first)
+    assert waiting.stdout.readline() == f"{url} shows the cluster as a sees it\n"
+    expect(page.locator("#detail")).to_have_text("The only member answers.")
+
+    site.node("b", second, [first])
+    a.terminate()
+    a.wait()
+    for node in (first, "a", "forgotten"):
+        with_seed = site.dashboard_process(f"--node={node}", f"--seed={second}", stderr=subprocess.STDOUT)
+        assert with_seed.stdout.readline().endswith(" shows the cluster as b sees it\n")
+        with_seed.kill()
+
+
+@pytest.mark.release
+def test_the_page_of_the_gateway_keeps_its_token_and_waits_for_a_node_with_an_exposed_method(site, monkeypatch):
+    pytest.importorskip("httptools")
+    token = "correct-horse-battery"
+    monkeypatch.setenv("RPCNET_GATEWAY_TOKEN", token)
+    seed = free_address()
+    options = (f"--seed={seed}", "--bind=127.0.0.1:0", "--expose=Shop")
+    gateway = site.start("-m", "rpcnet", "gateway", *options, stderr=subprocess.STDOUT)
+    url = next(line for line in gateway.stdout if " waits: " in line).split()[0]
+    page = site.enter_context(opened(require_chromium(), url, statuses="401|503", path="/docs"))
+    page.get_by_label("Token").fill(token)
+    page.keyboard.press("Enter")
+    heading = page.get_by_role("heading", name="Waiting for the API")
+    expect(heading).to_be_visible()
+    expect(page.get_by_role("alert")).to_have_text("the service is unavailable")
+    site.start("-m", "rpcnet", "agent", "--name=a", f"--bind={seed}")
+    expect(page.get_by_role("alert")).to_have_text("no node serves an exposed method")
+    site.node("b", free_address(), [seed])
+    expect(page.get_by_text("/Shop/price")).to_be_visible()
+    expect(heading).to_be_hidden()
+
+
+@pytest.mark.release
+def test_a_dashboard_that_starts_after_three_departures_shows_them(site):
+    first = free_address()
+    site.node("a", first)
+    b, c, d = (site.node(name, free_address(), [first]) for name in "bcd")
+    with opened(require_chromium(), site.dashboard(f"--node={first}")) as page:
+        expect(page.locator("#detail")).to_have_text("All 4 members answer.")
+        b.terminate()
+        b.wait()
+        c.kill()
+        d.kill()
+        expect(states(page)).to_have_text(["failed", "c", "failed", "d", ALIVE, "a", "left", "b"])
+
+    page = look_at(site, f"--node={first}")
+    lines = page.locator("#events li p")
+    expect(page.locator("#events")).to_contain_text("Earlier events are unknown, except for departures")
+    expect(lines.last).to_have_text("b left")
+    for name in "cd":
+        expect(lines.filter(has_text="failed").get_by_role("link", name=name)).to_have_count(1)
+    expect(page.locator("#events")).not_to_contain_text("joined")
+
+
+@pytest.mark.release
+@pytest.mark.skipif(sys.platform == "win32", reason="needs SIGSTOP")
+def test_a_page_notices_within_seconds_that_its_dashboard_is_paused(site):
+    address = free_address()
+    site.node("a", address)
+    dashboard = site.dashboard_process(f"--node={address}")
+    page = site.enter_context(opened(require_chromium(), dashboard.stdout.readline().split()[0]))
+    page.clock.install()
+    page.reload()
+    expect(page.locator("#link")).to_have_text("live")
+    dashboard.send_signal(signal.SIGSTOP)
+    os.waitpid(dashboard.pid, os.WUNTRACED)
+    # The seconds are those of the page's clock, which the test moves. A last message may still be on its way.
+    for _ in range(2):
+        page.clock.run_for(3500)
+    assert page.locator("#verdict").inner_text() == "The dashboard does not answer."
+    assert page.locator("#link").inner_text() != "live"
+    expect(page.locator("#counts li:visible")).to_have_text(["1 unknown"])
+    dashboard.send_signal(signal.SIGCONT)
+    expect(page.locator("#link")).to_have_text("live")
+    expect(page.locator("#verdict")).to_have_text("The service is available.")

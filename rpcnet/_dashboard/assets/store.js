@@ -1,12 +1,14 @@
 // The page's copy of the cluster's state. The server's feed only sends differences, which the store applies.
 
+import { STATES, stateOf } from "./words.js";
+
 const MOST_EVENTS = 400;
 const MOST_SAMPLES = 300;
 
 // The position of each value in a member's `vitals`, the numbers that change all the time; see `_Member` in board.py.
 export const VITALS = { phi: 0, load: 1, rtt: 2, rate: 3, p50: 4, p99: 5, errors: 6 };
 
-const NO_SERVICES = { rows: [], count: 0, methods: [], method_count: 0, errors: [], avoided: [], pools: [], oldest: [], blocked: [], workers: 0, answered: 0 };
+const NO_SERVICES = { rows: [], count: 0, methods: [], method_count: 0, errors: [], avoided: [], pools: [], oldest: [], hung: null, blocked: [], workers: 0, answered: 0 };
 
 export class Store {
   constructor() {
@@ -22,6 +24,7 @@ export class Store {
     this.services = NO_SERVICES;
     this.readAt = null; // when the server last read the members
     this.isCutOff = false; // whether the page has lost its connection to the server
+    this.isSilent = false; // whether the server's messages are overdue on that connection
     this.skew = 0; // seconds by which the server's clock is ahead of the browser's
   }
 
@@ -56,11 +59,29 @@ export class Store {
 
   /** Whether the latest attempt to read the members has succeeded. */
   isCurrent() {
-    return !this.isCutOff && !this.cluster.problem;
+    return this.hasServer() && !this.cluster.problem;
+  }
+
+  hasServer() {
+    return !this.isCutOff && !this.isSilent;
+  }
+
+  /** Note whether the server is silent. The figures stay, because the feed would not send them again. */
+  setSilent(isSilent) {
+    this.isSilent = isSilent;
+    this.markOldMembers();
   }
 
   markOldMembers() {
-    for (const { record } of this.members.values()) record.isOld = !this.isCurrent();
+    for (const { record } of this.members.values()) {
+      const isStillGone = this.isEmpty() && (record.state === "left" || record.state === "failed");
+      record.isOld = !this.isCurrent() && !isStillGone;
+    }
+  }
+
+  /** Whether the last member has left, which explains why no node answers. */
+  isEmpty() {
+    return this.hasServer() && Boolean(this.cluster.is_empty);
   }
 
   /** Return the seconds since the members were read. */
@@ -104,8 +125,8 @@ export class Store {
   }
 
   counts() {
-    const counts = { alive: 0, suspect: 0, failed: 0, left: 0, unknown: 0 };
-    for (const { record } of this.members.values()) counts[record.isOld ? "unknown" : record.state] += 1;
+    const counts = Object.fromEntries(STATES.map((state) => [state, 0]));
+    for (const { record } of this.members.values()) counts[stateOf(record)] += 1;
     return counts;
   }
 }
