@@ -64,7 +64,7 @@ from rpcnet._core.balancing.ejections import KEYS_STAY
 from rpcnet._core.balancing.failing import FAILING_TAG
 from rpcnet._core.balancing.load_estimator import NO_REPORTS, ReportedLoads
 from rpcnet._core.broadcast.user_events import UserState, UserStatistics
-from rpcnet._core.builtin_contracts import Keys
+from rpcnet._core.builtin_contracts import Keys, Reflection
 from rpcnet._core.calls.bodies import Hello
 from rpcnet._core.detector.detector_snapshot import DetectorSnapshot, DetectorStatistics
 from rpcnet._core.handover import EXCLUSIVE_TAG
@@ -406,12 +406,16 @@ class NodeAssembly(ServerAssembly):
         return self._client
 
     def _dashboard_source(self) -> ClusterSource:
-        """Return the stubs of the service ``Admin`` through which the dashboard reads this node and other nodes."""
+        """Return the stubs through which the dashboard reads this node and other nodes."""
         from rpcnet._dashboard import ClusterSource  # noqa: PLC0415 - already imported by `_dashboard_task`
 
         client = self.client
         own_admin = client.stub(Admin, node=self.running.local.id)
-        return ClusterSource(lambda: own_admin, lambda node_id: client.stub(Admin, node=node_id))
+        return ClusterSource(
+            here=lambda: own_admin,
+            admin_of=lambda node_id: client.stub(Admin, node=node_id),
+            reflection_of=lambda node_id: client.stub(Reflection, node=node_id),
+        )
 
     def _default_name(self, environment: Environment, security: Security) -> str:
         """Return a name for a node that was not given one."""

@@ -52,6 +52,26 @@ async def test_a_node_shows_its_cluster_and_the_calls_of_its_workers() -> None:
             assert report["statistics"]["served"]["shop.order"]["statuses"]["0"] >= 1
 
 
+@pytest.mark.slow
+async def test_the_dashboard_of_a_node_finds_a_hung_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    @rpcnet.service
+    class Stuck:
+        @rpcnet.rpc
+        async def hang(self) -> None:
+            await trio.sleep_forever()
+
+    for module in ("services", "watcher"):
+        monkeypatch.setattr(f"rpcnet._dashboard.{module}.LONG_CALL", 0.0)
+    with trio.fail_after(60):
+        async with rpcnet.Node("a", dashboard="127.0.0.1:0", services=[Stuck()]) as a, trio.open_nursery() as nursery:
+            nursery.start_soon(a.stub(Stuck).hang)
+            async with listening(httpx.URL(a.dashboard or "").port) as page:
+                while not (hung := (await page.wait_for("services"))["hung"]):
+                    pass
+            assert hung["method"] == "Stuck.hang"
+            nursery.cancel_scope.cancel()
+
+
 async def test_a_node_does_not_start_if_its_dashboard_cannot() -> None:
     with pytest.raises(rpcnet.ConfigError, match=TOKEN_VARIABLE):
         rpcnet.Node("a", dashboard="0.0.0.0:8400")
