@@ -180,7 +180,7 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
         StaticQuorum as StaticQuorum,
     )
     from .server import Server as Server
-    from .service import rpc as rpc, service as service
+    from .services import rpc as rpc, service as service
     from .slow_calls import LogSlowCalls as LogSlowCalls
     from .views import (
         ClusterHealth as ClusterHealth,
@@ -306,13 +306,15 @@ _HOMES: dict[str, tuple[str, ...]] = {
     "quorum": ("KeepMajority", "KeepOldest", "LeaseQuorum", "QuorumStrategy", "StaticQuorum"),
     "selectors": (),
     "server": ("Server",),
-    "service": ("rpc", "service"),
+    "services": ("rpc", "service"),
     "slow_calls": ("LogSlowCalls",),
     "views": ("ClusterHealth", "ClusterMembership", "PartitionView"),
 }
 """The public names of each module. A module is imported when one of its names is first used.
 
 So a program only loads what it uses: a health check, which runs every few seconds, imports neither Trio nor QUIC.
+
+No module may have the name of a public function, because ``lazy from rpcnet import NAME`` would prefer the module.
 """
 
 
@@ -359,22 +361,3 @@ if not TYPE_CHECKING:  # type checkers would otherwise accept any attribute of r
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         module = _load(home)
         return globals()[name] if name in _HOMES[home] else module
-
-
-class _Facade(ModuleType):
-    """The type of this module.
-
-    ``rpcnet.service`` is the name of both a decorator and a submodule. When Python imports a submodule, it sets an
-    attribute of that name on the package. This class ignores that assignment, so that the decorator stays in place.
-    """
-
-    def __setattr__(self, name: str, value: object) -> None:
-        if name != "service" or not isinstance(value, ModuleType):
-            super().__setattr__(name, value)
-
-    def __reduce__(self) -> tuple[object, tuple[str]]:
-        """Be pickled by name, for a function that refers to ``rpcnet``. cloudpickle only does so for plain modules."""
-        return __import__, (__name__,)
-
-
-sys.modules[__name__].__class__ = _Facade

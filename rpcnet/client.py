@@ -47,7 +47,7 @@ from .config import RpcConfig
 from .errors import NoWorkers, RpcNetError
 from .events import ClusterEvent, NodeInfo
 from .selectors import Selector
-from .service import definition_of
+from .services import definition_of
 
 __all__ = ["ClientHost", "ClientOwner", "ClusterClient"]
 

@@ -40,7 +40,7 @@ LAYERS: tuple[tuple[str, ...], ...] = tuple(
     tuple(f"rpcnet.{name}".removesuffix(".__init__") for name in layer.split())
     for layer in (
         (
-            "events errors files config service selectors quorum processes _version "
+            "events errors files config services selectors quorum processes _version "
             "_util _types _dataframes _middleware _services"
         ),
         "_core",
@@ -443,10 +443,10 @@ REFUSED = {
     "a private module of trio": ("rpcnet/testing/_run.py", "from trio._core._run import GLOBAL_RUN_CONTEXT"),
     "a private name of trio": ("rpcnet/testing/_run.py", "import trio\nx = trio._threads"),
     "a private attribute of a task": ("rpcnet/_clients/caller.py", "status = task._cancel_status"),
-    "bytecode": ("rpcnet/service.py", "from dis import get_instructions"),
-    "the variables of a frame": ("rpcnet/service.py", "found = frame.f_locals"),
-    "a closure": ("rpcnet/service.py", "cells = getattr(function, '__closure__', ())"),
-    "the references of an object": ("rpcnet/service.py", "from gc import get_referents"),
+    "bytecode": ("rpcnet/services.py", "from dis import get_instructions"),
+    "the variables of a frame": ("rpcnet/services.py", "found = frame.f_locals"),
+    "a closure": ("rpcnet/services.py", "cells = getattr(function, '__closure__', ())"),
+    "the references of an object": ("rpcnet/services.py", "from gc import get_referents"),
     "the engine in a machine": ("rpcnet/_core/calls/framing.py", "import aioquic.buffer"),
     "asyncio": ("rpcnet/_tasks/bus.py", "import asyncio"),
     "trio-asyncio": ("rpcnet/node.py", "from trio_asyncio import open_loop"),

@@ -85,7 +85,7 @@ def reached_from(roots: Iterable[object], *, in_methods: bool) -> set[type]:
 def public_classes() -> set[type]:
     """Return the classes that users see, and those of the built-in contracts and of descriptions."""
     roots: list[object] = [MethodSchema, JsonService]
-    for package in map(importlib.import_module, ("rpcnet", "rpcnet.service", "rpcnet.testing")):
+    for package in map(importlib.import_module, ("rpcnet", "rpcnet.services", "rpcnet.testing")):
         roots += [getattr(package, name) for name in package.__all__]
     for cls, (module, _) in classes().items():
         is_public = "._" not in f"{module}.{cls.__name__}" and not module.startswith("rpcnet.cli")

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ast
+import importlib
 import os
+import pkgutil
 import socket
 import subprocess
 import sys
@@ -177,15 +179,17 @@ def test_importing_rpcnet_loads_nothing_until_it_is_used() -> None:
     assert {"trio", "attrs", "logging"} & found == set()
 
 
+@pytest.mark.parametrize("name", ["rpcnet", "rpcnet.testing", "rpcnet.ext.futures", "rpcnet.ext.sync"])
+def test_no_module_has_the_name_of_a_public_object(name: str) -> None:
+    """``lazy from rpcnet import NAME`` would return the module."""
+    package = importlib.import_module(name)
+    modules = {module.name for module in pkgutil.iter_modules(package.__path__)}
+    assert modules & set(package.__all__) == set()
+
+
 @pytest.mark.slow
-def test_the_decorator_keeps_its_name_in_any_import_order() -> None:
-    imported_by(
-        "import rpcnet.service, rpcnet\n"
-        "from rpcnet import service\n"
-        "from rpcnet.service import rpc\n"
-        "assert callable(rpcnet.service) and service is rpcnet.service and rpc is rpcnet.rpc\n"
-        "assert rpcnet.errors.NotFound is rpcnet.NotFound and rpcnet.selectors.Selector"
-    )
+def test_a_public_module_is_imported_on_first_use() -> None:
+    imported_by("import rpcnet\nassert rpcnet.errors.NotFound is rpcnet.NotFound and rpcnet.selectors.Selector")
 
 
 @pytest.mark.slow

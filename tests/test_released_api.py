@@ -26,7 +26,10 @@ RELEASES = (
 )  # fmt: skip
 """The commit of the last release, which the tests of mixed clusters run too."""
 
-DELIBERATE: dict[str, set[str]] = {}
+DELIBERATE: dict[str, set[str]] = {
+    # A module with the name of the decorator made `lazy from rpcnet import service` fail.
+    "cafcf959": {"- `service`: *Public object points to a different kind of object*: `module` -> `function`"},
+}
 """Accepted incompatible changes since a release, each with the reason."""
 LAST_RELEASE = [pytest.param(RELEASES[-1], marks=pytest.mark.slow)]
 """The parameters of a test that runs the last release."""

@@ -32,7 +32,7 @@ from harness.published_classes import MODULES, classes_of, documents_of, example
 import rpcnet
 from rpcnet._core.codec.method_codec import compile_method
 from rpcnet._net.quic.engines import native_codec
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 
 def returning(annotation: Any) -> Callable[..., Any]:

@@ -36,7 +36,7 @@ API = {
     "services": (
         "Services and calls",
         (
-            *("service", "call", "_util.context", "_middleware", "_clients.middleware"),
+            *("services", "call", "_util.context", "_middleware", "_clients.middleware"),
             *("_util.logs", "slow_calls", "_core.builtin_contracts", "_builtin"),
         ),
     ),

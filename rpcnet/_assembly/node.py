@@ -102,7 +102,7 @@ from rpcnet.errors import ConfigError, JoinError
 from rpcnet.events import NodeEvent, NodeInfo, NodeState, WritableChanged
 from rpcnet.quorum import LeaseQuorum
 from rpcnet.selectors import Selector
-from rpcnet.service import MethodDefinition
+from rpcnet.services import MethodDefinition
 from rpcnet.statistics import NodeStatistics
 from rpcnet.views import ClusterMembership, NodeRegistry
 

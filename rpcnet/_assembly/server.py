@@ -89,7 +89,7 @@ from rpcnet.config import NodeConfig, RpcConfig
 from rpcnet.errors import ConfigError, FailedPrecondition
 from rpcnet.events import NodeInfo
 from rpcnet.processes import ProcessPool
-from rpcnet.service import MethodDefinition
+from rpcnet.services import MethodDefinition
 
 from .common import advertised, checked_config, checked_security, checked_store, hello_of
 from .lifetime import serving

@@ -69,7 +69,7 @@ from rpcnet.call import CallHost, Peer, ServerCall
 from rpcnet.client import ClientHost, ClusterClient
 from rpcnet.config import HIGHEST_MESSAGE_BYTES, RpcConfig
 from rpcnet.errors import ConfigError, JoinError
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 from .client import ClientAssembly
 from .common import check_seeds

@@ -50,7 +50,7 @@ from rpcnet.errors import (
 )
 from rpcnet.events import ClusterEvent, NodeInfo, NodeJoined, NodeState
 from rpcnet.selectors import Selector
-from rpcnet.service import rpc
+from rpcnet.services import rpc
 
 from .admin_contract import Admin, EventReport, KeyRings, MemberReport, MethodReport, NodeReport, QueryReport, RttReport
 from .event_forms import as_data, as_line, plain

@@ -15,7 +15,7 @@ from rpcnet._core.builtin_contracts import KeyListing
 from rpcnet._handlers.call_listing import CallListing
 from rpcnet._util.by_fields import ByFields
 from rpcnet.events import NodeState
-from rpcnet.service import rpc, service
+from rpcnet.services import rpc, service
 from rpcnet.views import ClusterHealth
 
 

@@ -20,7 +20,7 @@ from rpcnet._core.balancing.load_estimator import ReportedLoads
 from rpcnet._core.common_signals import LoadReported
 from rpcnet._core.registry.following import ClusterReport, LoadEntry, NodeEntry, ReportKind, full_report, load_reports
 from rpcnet.events import ClusterEvent, EventsDropped, NodeEvent, NodeFailed, NodeInfo, NodeReaped, NodeSuspected
-from rpcnet.service import rpc, service
+from rpcnet.services import rpc, service
 
 from .followers import Followers
 

@@ -24,7 +24,7 @@ from rpcnet._core.handover.messages import Member, Message
 from rpcnet.call import current_call
 from rpcnet.errors import DeadlineExceeded, NoWorkers, PermissionDenied, RpcNetError, Unavailable
 from rpcnet.events import NodeInfo
-from rpcnet.service import rpc, service
+from rpcnet.services import rpc, service
 
 log = logging.getLogger("rpcnet.node")
 

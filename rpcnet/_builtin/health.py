@@ -16,7 +16,7 @@ from rpcnet._core.registry.readiness import ALL_SERVICES
 from rpcnet._net.security.health_datagrams import HealthFlags
 from rpcnet._util.concurrency.threads import check_thread
 from rpcnet.errors import ConfigError, NotFound
-from rpcnet.service import rpc
+from rpcnet.services import rpc
 
 
 class HealthState:

@@ -23,7 +23,7 @@ from rpcnet._services.code import Code
 from rpcnet._services.sizes import is_small
 from rpcnet._util.concurrency.threads import run_in_thread
 from rpcnet.errors import NotFound
-from rpcnet.service import ServiceDefinition
+from rpcnet.services import ServiceDefinition
 
 
 class CodeListing(Protocol):

@@ -17,7 +17,7 @@ from rpcnet._net.quic.engines import native_codec
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError
 from rpcnet.selectors import Selector
-from rpcnet.service import MethodDefinition, Parameter, Shape
+from rpcnet.services import MethodDefinition, Parameter, Shape
 
 from .targets import Target
 

@@ -46,7 +46,7 @@ from rpcnet._core.schemas.schema import read_description
 from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._services.keys import KeyRule
 from rpcnet.errors import InvalidArgument, NoWorkers, Status, StatusError, Unavailable, Unimplemented
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 if TYPE_CHECKING:
     from .targets import Target

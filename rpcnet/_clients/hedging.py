@@ -56,7 +56,7 @@ from rpcnet._services.keys import NEVER
 from rpcnet._util.checks import policy_or_none
 from rpcnet.errors import Internal, StatusError, Unavailable
 from rpcnet.events import NodeInfo
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 
 from .attempt import Attempt, AttemptStage
 from .caller import Caller

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from rpcnet._middleware.hooks import Hook
 from rpcnet.errors import StatusError
-from rpcnet.service import BUILTIN_PREFIX
+from rpcnet.services import BUILTIN_PREFIX
 
 from .middleware import ClientCall
 from .targets import Target

@@ -26,7 +26,7 @@ from rpcnet._util.checks import flattened
 from rpcnet.errors import ConfigError, NoWorkers
 from rpcnet.events import ClusterEvent, NodeInfo, NodeState
 from rpcnet.selectors import Selector
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 
 def _internal[**P](n_parts: int, advice: str) -> Callable[[Callable[P, None]], Callable[P, None]]:

@@ -17,7 +17,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol, TypeAlias
 
 from rpcnet.errors import ConfigError
-from rpcnet.service import contract_of_method
+from rpcnet.services import contract_of_method
 
 from .stubs import RemoteMethod
 

@@ -66,7 +66,7 @@ from rpcnet._net.rpc.pending_call import PendingCall
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.errors import DeadlineExceeded, Internal, ResourceExhausted, StatusError, Unauthenticated, Unavailable
 from rpcnet.events import NodeInfo
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 
 from .attempt import Attempt
 from .jobs.job_places import JobPlaces, place_of

@@ -10,7 +10,7 @@ from typing import Any
 import attrs
 
 from rpcnet._util.by_fields import ByFields
-from rpcnet.service import rpc, service
+from rpcnet.services import rpc, service
 
 
 @attrs.frozen(eq=False, repr=False)

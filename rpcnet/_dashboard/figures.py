@@ -30,7 +30,7 @@ from rpcnet._builtin.admin_contract import MemberReport
 from rpcnet._core.calls.call_meter import DURATIONS, MethodCalls
 from rpcnet._handlers.call_listing import CallReport
 from rpcnet.errors import Status, error_for_status
-from rpcnet.service import BUILTIN_PREFIX
+from rpcnet.services import BUILTIN_PREFIX
 
 _NO_FAULT = (Status.OK, Status.CANCELLED)  # Cancelling a call is not an error.
 SERVER_ERRORS = (

@@ -8,7 +8,7 @@ The table is generated. After changing a built-in contract, run ``python -m test
 
 from __future__ import annotations
 
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 
 ANNOUNCED: dict[str, tuple[int, list[tuple[str, bool, Shape, str]]]] = {
     "rpcnet.Health": (

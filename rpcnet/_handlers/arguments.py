@@ -39,7 +39,7 @@ from rpcnet._types.annotations import parts
 from rpcnet._types.forms import Form
 from rpcnet._util.concurrency.home_thread import HomeThread
 from rpcnet.errors import StatusError
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 from .capture import Captured, in_trio
 from .handlers import Invoke

@@ -34,7 +34,7 @@ from rpcnet._net.environment import current_environment
 from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._services.definitions import Schedule
 from rpcnet.errors import RpcNetError, StatusError
-from rpcnet.service import MethodDefinition
+from rpcnet.services import MethodDefinition
 
 from .handlers import Handler
 

@@ -35,7 +35,7 @@ from rpcnet._util.app_context import note_app_context
 from rpcnet._util.concurrency.threads import current_serving_run
 from rpcnet._util.context import entering, is_exiting, serving_run
 from rpcnet._util.lost_work import note_lost_work
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 from .abandoning import end_tasks
 from .asyncio.hints import add_hint

@@ -33,7 +33,7 @@ from rpcnet._services.application import ApplicationConfigError, Arguments, Argu
 from rpcnet._util.hidden import Hidden, hides_variables
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, StatusError
-from rpcnet.service import MethodDefinition, definition_of, rpc, service
+from rpcnet.services import MethodDefinition, definition_of, rpc, service
 
 from .invalid import InvalidInput
 from .libraries import message_readers

@@ -6,7 +6,7 @@ from rpcnet._core.codec.bulky import BULKY_ELEMENTS
 from rpcnet._core.codec.conversion import Conversions
 from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._core.codec.native import Engine, NativeCodecs
-from rpcnet.service import MethodDefinition
+from rpcnet.services import MethodDefinition
 
 
 class VariantCodec(MethodCodec):

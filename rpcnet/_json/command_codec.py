@@ -11,7 +11,7 @@ from typing import Any
 from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._core.codec.native import Engine
 from rpcnet._core.schemas.contracts import Contract, contract_of, described_service, use_contract
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 from .bodies import as_raw_input
 from .codecs import VariantCodec

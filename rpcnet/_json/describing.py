@@ -56,7 +56,7 @@ from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.forms import Form
 from rpcnet._types.levels import Annotation, sent_literal, strip
 from rpcnet._types.pydantic_kinds import is_root_model
-from rpcnet.service import MethodDefinition, Parameter, ServiceDefinition
+from rpcnet.services import MethodDefinition, Parameter, ServiceDefinition
 
 from .keys import describe_key
 from .keywords import constrained, notes_of

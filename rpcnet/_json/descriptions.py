@@ -24,7 +24,7 @@ from rpcnet._core.schemas.schema import (
     read_description,
 )
 from rpcnet._core.schemas.wire_forms import show
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 
 
 class Unreadable(Exception):

@@ -34,7 +34,7 @@ from rpcnet._core.schemas.wire_forms import Side
 from rpcnet._services.keys import KeyRule
 from rpcnet._types.annotations import class_fields
 from rpcnet.errors import ApplicationError, Internal, InvalidArgument, Status
-from rpcnet.service import MethodDefinition, Parameter, definition_of
+from rpcnet.services import MethodDefinition, Parameter, definition_of
 
 from .bodies import DATA, embed, embedded, head_of
 from .codecs import VariantCodec

@@ -15,7 +15,7 @@ import attrs
 from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._core.codec.native import NativeCodecs
 from rpcnet.errors import Internal
-from rpcnet.service import MethodDefinition
+from rpcnet.services import MethodDefinition
 
 from .codecs import VariantCodec
 from .model_inputs import InputConversions, needs_input_conversions

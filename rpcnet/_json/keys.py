@@ -16,7 +16,7 @@ from rpcnet._core.schemas.schema import MethodSchema, TypeSchema
 from rpcnet._services.keys import KeyRule, key_text
 from rpcnet._types.annotations import describe, union_members
 from rpcnet._types.forms import Form
-from rpcnet.service import MethodDefinition
+from rpcnet.services import MethodDefinition
 
 from .invalid import InvalidInput
 from .services import JsonKey

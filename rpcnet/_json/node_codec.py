@@ -60,7 +60,7 @@ from rpcnet._types.forms import Form
 from rpcnet._types.models import model_of
 from rpcnet._util.json_budget import JsonBudget
 from rpcnet.errors import ApplicationError, InvalidArgument, ResourceExhausted
-from rpcnet.service import MethodDefinition, Parameter
+from rpcnet.services import MethodDefinition, Parameter
 
 from .bodies import DATA, HEAD_BYTES, embed, embedded, read_head
 from .input_codec import InputCodec

@@ -29,7 +29,7 @@ from rpcnet._types.forms import Form
 from rpcnet._types.levels import show, strip
 from rpcnet._types.pydantic_kinds import has_validator
 from rpcnet._util.introspection import signature_of
-from rpcnet.service import MethodDefinition
+from rpcnet.services import MethodDefinition
 
 from .libraries import adapter_of, needs_objects, pydantic
 from .model_inputs import checked_as_data, fields_seen_as_input

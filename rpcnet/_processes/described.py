@@ -25,7 +25,7 @@ from rpcnet._services.periodic import periodic_definition
 from rpcnet._services.sizes import is_small
 from rpcnet._types.annotations import Forwarded
 from rpcnet.selectors import Selector
-from rpcnet.service import ServiceDefinition, definition_of
+from rpcnet.services import ServiceDefinition, definition_of
 
 Described = Mapping[str, Any]
 """What :func:`describe` returns: the schema of a service, with its JSON description, schedules and access rules."""

@@ -35,7 +35,7 @@ from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._net.rpc.stream_values import CHUNK
 from rpcnet.errors import ResourceExhausted, RpcNetError, StatusError
-from rpcnet.service import MethodDefinition, Shape
+from rpcnet.services import MethodDefinition, Shape
 
 from .process import NotStarted, Route, SentCall
 from .process_socket import CallHeader

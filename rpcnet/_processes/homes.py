@@ -28,7 +28,7 @@ from outcome import Outcome, capture
 from rpcnet._services.definitions import declared_services
 from rpcnet._services.loaded import loaders_of
 from rpcnet._util.concurrency.home_thread import HomeThread
-from rpcnet.service import Kind, definition_of
+from rpcnet.services import Kind, definition_of
 
 
 class Homes:

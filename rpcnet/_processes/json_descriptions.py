@@ -27,7 +27,7 @@ from rpcnet._json.describing import describe_json
 from rpcnet._json.styles import Style
 from rpcnet._util.concurrency.threads import run_in_thread
 from rpcnet.errors import Internal, Unavailable
-from rpcnet.service import ServiceDefinition
+from rpcnet.services import ServiceDefinition
 
 from .process_socket import Message, ProcessSocket
 

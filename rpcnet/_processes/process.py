@@ -68,7 +68,7 @@ from rpcnet._services.code import Code, Stamps, has_changed
 from rpcnet._services.loaded import LoadedStatistics
 from rpcnet._util.tracebacks import without_traceback
 from rpcnet.errors import ProtocolError, RpcNetError, StatusError, Unavailable
-from rpcnet.service import MethodDefinition
+from rpcnet.services import MethodDefinition
 
 from . import journals, open_files
 from .adoption import AdoptedProcess, reap_group

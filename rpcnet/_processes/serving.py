@@ -53,7 +53,7 @@ from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._services.keys import NEVER
 from rpcnet.config import RpcConfig
 from rpcnet.errors import CallCancelled, ResourceExhausted, StatusError, Unavailable
-from rpcnet.service import Kind
+from rpcnet.services import Kind
 
 from . import journals
 from .claims import ClaimHolder

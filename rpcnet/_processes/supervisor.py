@@ -88,7 +88,7 @@ from rpcnet._util.lost_work import note_lost_work
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError, StatusError, Unavailable
 from rpcnet.processes import ProcessPool, ProcessStatistics
-from rpcnet.service import ServiceDefinition
+from rpcnet.services import ServiceDefinition
 
 from . import reaper
 from .app_metrics import COLLECT_TIMEOUT, Part, merged

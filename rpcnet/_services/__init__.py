@@ -1,6 +1,6 @@
 """Reads a service class: its methods, their signatures and their decorators. Also finds and imports applications.
 
-``rpcnet/service.py`` has the decorators ``@service`` and ``@rpc``, which use most of these files:
+``rpcnet/services.py`` has the decorators ``@service`` and ``@rpc``, which use most of these files:
 
 * ``definitions.py`` describes a service as data, and ``signatures.py`` reads that description from a class.
 * ``direct.py`` and ``thread_streams.py`` run the methods of a service object without a network.

@@ -52,7 +52,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 from .layout import source_of
 

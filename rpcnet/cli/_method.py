@@ -38,7 +38,7 @@ from rpcnet._types.custom_types import WITH_JSON_FORM, library_type
 from rpcnet._types.fields import Unsupported
 from rpcnet._util.json_budget import JsonBudget
 from rpcnet._util.text import decode_text
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 
 from ._lines import InputLines, input_blocks, print_json, read_input, to_line, write_output
 from ._outcomes import Declared

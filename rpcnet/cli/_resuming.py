@@ -42,7 +42,7 @@ from rpcnet._core.schemas.wire_forms import show
 from rpcnet._json.arguments import in_order
 from rpcnet._json.invalid import InvalidInput
 from rpcnet.files import partial_path
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 
 from ._method import DescribedMethod
 from ._outcomes import printable

@@ -17,7 +17,7 @@ from rpcnet._core.schemas.schema import MethodSchema
 from rpcnet._core.schemas.wire_forms import show
 from rpcnet._json.invalid import InvalidInput
 from rpcnet.errors import DataLoss
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 
 from ._outcomes import printable
 

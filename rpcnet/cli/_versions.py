@@ -24,7 +24,7 @@ import msgspec
 import trio
 
 import rpcnet
-from rpcnet.service import BUILTIN_PREFIX
+from rpcnet.services import BUILTIN_PREFIX
 
 
 class StubMaker(Protocol):

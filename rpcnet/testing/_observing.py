@@ -55,7 +55,7 @@ from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.errors import RpcNetError, StatusError
 from rpcnet.node import Node
 from rpcnet.server import Server
-from rpcnet.service import MethodDefinition
+from rpcnet.services import MethodDefinition
 
 from ._call_identity import Port, Requests, content_of
 from ._nodes import Process, current_process

@@ -13,7 +13,7 @@ from rpcnet._core.codec.method_codec import MethodCodec, compile_method, compile
 from rpcnet._net.quic.engines import _installed_codec
 from rpcnet._types.levels import strip
 from rpcnet.errors import ApplicationError
-from rpcnet.service import MethodDefinition, Parameter, Shape, definition_of, rpc, service
+from rpcnet.services import MethodDefinition, Parameter, Shape, definition_of, rpc, service
 
 LIMIT = 1 << 20
 NO_STREAM = object()

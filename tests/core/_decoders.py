@@ -87,7 +87,7 @@ from rpcnet.config import GossipConfig
 from rpcnet.errors import Hop, Internal, InvalidArgument, ProtocolError, ResourceExhausted
 from rpcnet.events import NodeJoined
 from rpcnet.selectors import Selector
-from rpcnet.service import MethodDefinition, Parameter, Shape
+from rpcnet.services import MethodDefinition, Parameter, Shape
 
 LIMIT = 1 << 16
 

@@ -21,7 +21,7 @@ from rpcnet._net.pump import Corkable, PortPump, Writer
 from rpcnet._net.quic.endpoint import CloseKind, LinkClosed, QuicLink, StreamsExhausted
 from rpcnet._net.rpc.expiries import Expiries
 from rpcnet.call import CallHost
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 if TYPE_CHECKING:
     from rpcnet._net.rpc.session import Session

@@ -14,7 +14,7 @@ from rpcnet._builtin.admin_contract import Admin, EventReport, MemberReport, Met
 from rpcnet._core.calls.call_meter import DURATIONS, MethodCalls
 from rpcnet._dashboard import ClusterSource
 from rpcnet._version import __version__
-from rpcnet.service import rpc
+from rpcnet.services import rpc
 
 SERVICES = ("printing", "search", "thumbnails", "billing")
 STATES = {"NodeSuspected": NodeState.SUSPECT, "NodeFailed": NodeState.FAILED, "NodeLeft": NodeState.LEFT}

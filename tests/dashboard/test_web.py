@@ -19,7 +19,7 @@ from rpcnet._dashboard import ClusterSource, web
 from rpcnet._dashboard.server import TOKEN_VARIABLE, check_dashboard, serve_dashboard
 from rpcnet._net import http as _http
 from rpcnet._util.hidden import Hidden
-from rpcnet.service import rpc
+from rpcnet.services import rpc
 
 TOKEN = "correct-horse-battery"
 

@@ -37,7 +37,7 @@ from rpcnet._core.schemas.schema import describe_method
 from rpcnet._net.quic import endpoint as quic
 from rpcnet._net.rpc import session
 from rpcnet.errors import error_for_status
-from rpcnet.service import Shape, definition_of
+from rpcnet.services import Shape, definition_of
 
 pytestmark = pytest.mark.quick
 

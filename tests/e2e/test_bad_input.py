@@ -21,7 +21,7 @@ from rpcnet._net.addresses import parse_address
 from rpcnet._net.quic.endpoint import QuicLink
 from rpcnet._net.rpc.session import CLOSE_PROTOCOL_ERROR, CLOSE_VERSION_MISMATCH
 from rpcnet._net.security.sealing import REFUSALS, Sealer
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 pytestmark = pytest.mark.traced
 

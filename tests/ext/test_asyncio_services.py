@@ -20,7 +20,7 @@ import rpcnet
 import rpcnet.ext.asyncio as aio
 from _asyncio_loops import in_loops
 from _stepping import run_program
-from rpcnet.service import Kind, definition_of
+from rpcnet.services import Kind, definition_of
 
 pytestmark = pytest.mark.traced
 

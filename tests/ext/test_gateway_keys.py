@@ -13,7 +13,7 @@ from rpcnet._json.services import read_json_service
 from rpcnet._json.styles import Style
 from rpcnet._json.values import Values
 from rpcnet._services.keys import key_text
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 
 class Numbered(BaseModel):

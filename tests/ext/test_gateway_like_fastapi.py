@@ -23,7 +23,7 @@ from rpcnet._json.bodies import embedded
 from rpcnet._json.describing import describe_json
 from rpcnet._json.node_codec import NodeCodec
 from rpcnet._json.styles import Style
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 pytestmark = pytest.mark.medium
 

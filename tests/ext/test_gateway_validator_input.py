@@ -15,7 +15,7 @@ from pydantic import BaseModel, BeforeValidator, Field, model_validator
 import rpcnet
 from rpcnet._json.validator_checks import skipped_checks
 from rpcnet.cli._settings import configured
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 HOME = {"kind": "address", "zipCode": "home"}
 BY_ALIAS = {"dueOn": "2030-01-02", "shipping": "post", "shipTo": HOME, "others": [{"zipCode": "work"}], "coupon": "HI"}

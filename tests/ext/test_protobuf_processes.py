@@ -155,8 +155,8 @@ def test_a_node_of_the_release_joins_and_calls_with_a_registered_class(node, rel
 ACCEPTED_BEFORE = """
 import dataclasses, json, typing, pydantic, rpcnet
 from store_pb2 import Money, Product, Query
+from rpcnet._clients.stubs import definition_of  # the release has it here too
 from rpcnet._core.schemas.contracts import contract_of
-from rpcnet.service import definition_of
 
 rpcnet.register_type(Money, sent_as=bytes, encode=Money.SerializeToString, decode=Money.FromString)
 

@@ -10,7 +10,7 @@ import trio.testing
 import rpcnet
 from rpcnet._core.schemas.contracts import contract_of
 from rpcnet.ext.futures import ClusterExecutor
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 torch = pytest.importorskip("torch", reason="torch is not installed; `make test-torch` runs these tests")
 

@@ -28,7 +28,7 @@ from rpcnet.errors import (
     CallCancelled,
     StatusError,
 )
-from rpcnet.service import MethodDefinition, Shape
+from rpcnet.services import MethodDefinition, Shape
 
 Work = Callable[[], Coroutine[Any, Any, Any]]
 

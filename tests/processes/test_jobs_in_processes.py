@@ -18,7 +18,7 @@ import rpcnet
 from rpcnet._core.codec.typed_arrays import ReceivedParts
 from rpcnet._processes import pool_seat, supervisor
 from rpcnet._processes.jobs import pool_jobs as jobs
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 from test_released_api import LAST_RELEASE, unpack_release
 
 pytestmark = [needs_workers, pytest.mark.slow]

@@ -14,7 +14,7 @@ from rpcnet._core.calls.framing import FrameKind, StreamKind, encode_frame
 from rpcnet._core.codec.method_codec import compile_service
 from rpcnet._net.quic.endpoint import QuicLink
 from rpcnet._net.rpc.server_session import ServerSession
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
 
 

@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 import rpcnet
 from rpcnet import ConfigError
 from rpcnet._core.schemas.schema import describe_service
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 from rpcnet.testing import check_service
 
 

@@ -12,7 +12,7 @@ import trio
 import rpcnet
 import rpcnet.ext.asyncio
 from rpcnet.errors import ApplicationError, Hop, Status
-from rpcnet.service import ServiceDefinition, definition_of, rpc, service
+from rpcnet.services import ServiceDefinition, definition_of, rpc, service
 
 
 @attrs.frozen

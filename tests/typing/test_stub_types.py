@@ -12,7 +12,7 @@ import pytest
 PROJECT = Path(__file__).parents[2]
 
 WRONG = """
-from rpcnet.service import rpc, service
+from rpcnet.services import rpc, service
 
 @service
 class Greeter:

@@ -44,7 +44,7 @@ from rpcnet._services.direct import written
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet._util.concurrency.latch import Latch
 from rpcnet.errors import StatusError
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 log = logging.getLogger("rpcnet.client")
 _ANSWER_TIMEOUT = 1.0

@@ -20,7 +20,7 @@ from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._core.balancing.resilience import RetryBudget, RetryPolicy, may_retry
 from rpcnet.errors import ConfigError, NoWorkers
 from rpcnet.selectors import Selector
-from rpcnet.service import is_rpc_method
+from rpcnet.services import is_rpc_method
 
 
 def without_arguments(job: object) -> Any:

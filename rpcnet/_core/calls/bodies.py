@@ -39,7 +39,7 @@ from rpcnet._core.codec.cbor import reader, size_advice
 from rpcnet._core.codec.typed_arrays import Parts, ReceivedParts, drop_start
 from rpcnet._services.keys import KeyRule
 from rpcnet.errors import Hop, InvalidArgument, ProtocolError, ResourceExhausted, StatusError, error_for_status
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 
 from .framing import MAX_TIMEOUT_MS, timeout_to_wire
 

@@ -26,7 +26,7 @@ from typing import Any, Protocol
 import msgspec
 
 from rpcnet._types.fields import UNSET_KEY
-from rpcnet.service import MethodDefinition
+from rpcnet.services import MethodDefinition
 
 from .bulky import (
     BULKY_BYTES,

@@ -43,7 +43,7 @@ import msgspec
 
 from rpcnet._types.models import CYCLE
 from rpcnet.errors import ApplicationError, Internal, InvalidArgument, ResourceExhausted, RpcNetError
-from rpcnet.service import MethodDefinition
+from rpcnet.services import MethodDefinition
 
 from .bulky import BULKY_BYTES, Bulky, TooManyValues, is_out_of_memory
 from .cbor import CBOR_ERRORS, LARGE, MessageSizer, TooLarge, reason, size_advice

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from typing import Protocol
 
 from rpcnet.events import NodeInfo
-from rpcnet.service import BUILTIN_PREFIX
+from rpcnet.services import BUILTIN_PREFIX
 
 NOT_READY_TAG = "rpcnet.not_ready"
 """The tag whose value is ``ALL_SERVICES``, or the names of the services that are not ready, separated by commas."""

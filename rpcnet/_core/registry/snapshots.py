@@ -32,7 +32,7 @@ from typing import TypeAlias
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.events import ClusterEvent, NodeEvent, NodeInfo, NodeReaped, NodeState
 from rpcnet.selectors import Selector
-from rpcnet.service import BUILTIN_PREFIX
+from rpcnet.services import BUILTIN_PREFIX
 
 from .readiness import ready_first
 

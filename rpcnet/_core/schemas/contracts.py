@@ -38,7 +38,7 @@ from rpcnet._core.codec.native import Engine
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet._util.late_regex import compile_later
 from rpcnet.errors import ApplicationError, ConfigError, Status
-from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition, Shape
+from rpcnet.services import MethodDefinition, Parameter, Requirement, ServiceDefinition, Shape
 
 from .schema import (
     ABSENT,

@@ -50,7 +50,7 @@ from rpcnet._types.fields import Field
 from rpcnet._types.forms import Form
 from rpcnet._types.levels import LEAF_TYPES, Annotation, sent_literal
 from rpcnet._types.pydantic_kinds import is_root_model
-from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition
+from rpcnet.services import MethodDefinition, Parameter, Requirement, ServiceDefinition
 
 from .scalar_types import SCALARS
 

@@ -19,7 +19,7 @@ from typing import Any
 
 import msgspec
 
-from rpcnet.service import MethodDefinition, Parameter, Shape
+from rpcnet.services import MethodDefinition, Parameter, Shape
 
 from .compatibility import Comparison
 from .schema import FieldSchema, MethodSchema, describe_method, every_type, read_description

@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 from rpcnet._middleware.middleware import sole_error
-from rpcnet.service import Kind, ServiceDefinition
+from rpcnet.services import Kind, ServiceDefinition
 
 log = logging.getLogger("rpcnet.rpc")
 

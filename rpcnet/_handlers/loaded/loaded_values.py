@@ -90,7 +90,7 @@ from rpcnet._util.error_copies import copy_of_error
 from rpcnet._util.lost_work import note_lost_work
 from rpcnet.config import RpcConfig
 from rpcnet.errors import DeadlineExceeded, ResourceExhausted, StatusError, Unavailable
-from rpcnet.service import ServiceDefinition
+from rpcnet.services import ServiceDefinition
 
 from .loaded_entries import Entry, Use, choose_to_pause
 from .reloads import Reloads

@@ -30,7 +30,7 @@ from rpcnet._core.schemas.stored_classes import describe_stored, judge, read_sto
 from rpcnet._store.connections import Connection
 from rpcnet._store.rows import SchemaRecord
 from rpcnet.errors import ConfigError
-from rpcnet.service import MethodDefinition
+from rpcnet.services import MethodDefinition
 
 _SEARCH_TIMEOUT = 300.0
 """Seconds for finding out whether a schema still has rows, which may read all rows of the name."""

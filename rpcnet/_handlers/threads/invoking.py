@@ -37,7 +37,7 @@ from rpcnet._net.rpc.stream_values import ReceivedValues, send_from_thread
 from rpcnet._services.around import Around
 from rpcnet._services.thread_streams import ValuesForThread
 from rpcnet._util.concurrency.threads import Portal, run_with_portal
-from rpcnet.service import MethodDefinition, Shape
+from rpcnet.services import MethodDefinition, Shape
 
 from .limiter import ThreadLimiter
 

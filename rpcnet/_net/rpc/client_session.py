@@ -81,7 +81,7 @@ from rpcnet.errors import (
     Unimplemented,
     VersionMismatch,
 )
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 
 from .byte_semaphore import ByteSemaphore
 from .call_stream import CallStream

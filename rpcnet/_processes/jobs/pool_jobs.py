@@ -50,7 +50,7 @@ from rpcnet._net.rpc.incoming_call import IncomingCall
 from rpcnet._processes.process import Route, SentCall, State, WorkerProcess
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.errors import Status, StatusError
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 
 from .takers import PoolTakers, Takers
 

@@ -36,7 +36,7 @@ from rpcnet._asyncio.views import passed
 from rpcnet._json.descriptions import Unreadable, read_service
 from rpcnet._json.services import read_json_service
 from rpcnet._json.styles import Style
-from rpcnet.service import BUILTIN_PREFIX
+from rpcnet.services import BUILTIN_PREFIX
 from rpcnet.statistics import ClientStatistics
 
 from ._errors import log

@@ -38,7 +38,7 @@ import rpcnet.ext.asyncio
 from rpcnet._core.calls.call_meter import OTHER
 from rpcnet._json.invalid import InvalidInput
 from rpcnet.errors import Status
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 
 from ._catalog import Catalog
 from ._errors import HttpError, not_found, overloaded

@@ -30,7 +30,7 @@ from rpcnet._json.styles import Style
 from rpcnet._json.text import json_text
 from rpcnet._json.values import Values, is_large
 from rpcnet._util.json_budget import JsonBudget
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 
 from ._errors import declared_error
 

@@ -36,7 +36,7 @@ from starlette.types import Scope, Send
 from rpcnet._asyncio.views import next_values
 from rpcnet._core.schemas.schema import MethodSchema
 from rpcnet.errors import Internal
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 
 from ._errors import HttpError, ResponseAborted, log, send_in_time
 from ._methods import Method

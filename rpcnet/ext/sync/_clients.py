@@ -41,7 +41,7 @@ from rpcnet.connection import ConnectionStatistics
 from rpcnet.errors import ConfigError, Unavailable
 from rpcnet.events import NodeInfo
 from rpcnet.selectors import Selector
-from rpcnet.service import MethodDefinition, ServiceDefinition, Shape, contract_of_method, definition_of
+from rpcnet.services import MethodDefinition, ServiceDefinition, Shape, contract_of_method, definition_of
 
 from ._calls import Stream, UnaryCall, call_with_requests
 from ._jobs import BridgedTask, ThreadBridge, TurnBridge, check_not_finalizing, deadline_after

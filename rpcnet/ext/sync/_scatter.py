@@ -43,7 +43,7 @@ from rpcnet._util.garbage import is_collecting
 from rpcnet._util.tracebacks import drop_own_frames
 from rpcnet.errors import ConfigError, Internal, RpcNetError
 from rpcnet.selectors import Selector
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 
 from ._calls import UnaryCall
 from ._clients import Method

@@ -33,7 +33,7 @@ from rpcnet._services.binding import by_position
 from rpcnet._services.loaded import HAS_STORED
 from rpcnet._services.plain_lifetime import lifetime_of
 from rpcnet.errors import ApplicationError, ConfigError, Internal, StatusError
-from rpcnet.service import Kind, MethodDefinition, ServiceDefinition, definition_of
+from rpcnet.services import Kind, MethodDefinition, ServiceDefinition, definition_of
 from rpcnet.testing._cluster import SimulatedCluster, SimulatedNode
 from rpcnet.testing._run import run
 

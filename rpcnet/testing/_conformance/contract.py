@@ -25,7 +25,7 @@ from rpcnet._core.schemas.contracts import contract_of, described_service, schem
 from rpcnet._core.schemas.schema import describe_method, describe_service
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ApplicationError, ConfigError
-from rpcnet.service import MethodDefinition, ServiceDefinition, definition_of
+from rpcnet.services import MethodDefinition, ServiceDefinition, definition_of
 
 from .call_examples import CallExample
 from .common import broken, require, shown

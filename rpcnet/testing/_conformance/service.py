@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 from .call_examples import Examples, read_examples
 from .calls import Calls, run_calls

@@ -27,7 +27,7 @@ from rpcnet._json.descriptions import read_service, service_text
 from rpcnet._services.keys import NEVER, KeyRule
 from rpcnet.errors import ConfigError, ProtocolError
 from rpcnet.events import NodeInfo, NodeState
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 T = typing.TypeVar("T")
 UUID = uuid.UUID(int=0xABC)

@@ -28,7 +28,7 @@ from rpcnet._core.calls.bodies import (
 )
 from rpcnet._core.codec.typed_arrays import Parts, ReceivedParts, strings_of
 from rpcnet.errors import Hop, InvalidArgument, NotFound, ProtocolError, ResourceExhausted, Unavailable
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 
 pytestmark = pytest.mark.quick
 

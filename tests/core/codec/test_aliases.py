@@ -16,7 +16,7 @@ from rpcnet._core.schemas.compatibility import differences
 from rpcnet._core.schemas.schema import describe_method
 from rpcnet._types.annotations import check_annotation, describe
 from rpcnet.errors import ConfigError, InvalidArgument
-from rpcnet.service import rpc, service
+from rpcnet.services import rpc, service
 from rpcnet.testing import check_service
 
 K = TypeVar("K")

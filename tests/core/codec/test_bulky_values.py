@@ -18,7 +18,7 @@ from rpcnet._core.codec import method_codec as values
 from rpcnet._core.codec.bulky import Abandoned, Bulky, is_abandoned
 from rpcnet._core.codec.cbor import MessageSizer, TooLarge
 from rpcnet._core.codec.method_codec import MethodCodec, compile_method
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 MOST = 150
 """The elements that are not bulky here."""

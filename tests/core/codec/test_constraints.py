@@ -26,7 +26,7 @@ from rpcnet._core.codec.method_codec import MethodCodec, compile_service
 from rpcnet._core.schemas.schema import describe_method
 from rpcnet._types.annotations import describe, fields_of
 from rpcnet.errors import ConfigError, Internal, InvalidArgument
-from rpcnet.service import definition_of, rpc, service
+from rpcnet.services import definition_of, rpc, service
 from rpcnet.testing import check_service
 
 

@@ -24,7 +24,7 @@ from rpcnet._core.schemas.contracts import schema_hash
 from rpcnet._core.schemas.schema import describe_method
 from rpcnet._types.annotations import check_annotation
 from rpcnet._types.custom_types import CUSTOM_TYPES, CustomType, JsonForm
-from rpcnet.service import MethodDefinition, Parameter, Shape
+from rpcnet.services import MethodDefinition, Parameter, Shape
 
 T = TypeVar("T")
 

@@ -28,7 +28,7 @@ from rpcnet.errors import (
     Unknown,
     error_for_status,
 )
-from rpcnet.service import definition_of, rpc, service
+from rpcnet.services import definition_of, rpc, service
 
 
 class OutOfPaper(ApplicationError):

@@ -13,7 +13,7 @@ from rpcnet._core.codec.conversion import Conversions
 from rpcnet._core.codec.method_codec import MethodCodec, compile_service
 from rpcnet._core.codec.native import NativeCodecs
 from rpcnet.errors import InvalidArgument, ResourceExhausted
-from rpcnet.service import definition_of, rpc, service
+from rpcnet.services import definition_of, rpc, service
 
 
 @service

@@ -29,7 +29,7 @@ from rpcnet._core.codec import method_codec as values
 from rpcnet._core.codec.bulky import BULKY_ELEMENTS, BULKY_PART_BYTES, NATIVE_BULKY_ELEMENTS, Abandoned, Bulky
 from rpcnet._core.codec.method_codec import compile_method
 from rpcnet._core.codec.typed_arrays import LongBody, Parts, ReceivedParts, own_body
-from rpcnet.service import MethodDefinition, Parameter, Shape, definition_of
+from rpcnet.services import MethodDefinition, Parameter, Shape, definition_of
 
 pytestmark = pytest.mark.skipif(NATIVE is None, reason="the native engine is not built")
 

@@ -40,7 +40,7 @@ from rpcnet._core.schemas.wire_forms import Side
 from rpcnet._json.bodies import embed
 from rpcnet._types.annotations import check_annotation
 from rpcnet._types.custom_types import CUSTOM_TYPES
-from rpcnet.service import MethodDefinition, Parameter, Shape
+from rpcnet.services import MethodDefinition, Parameter, Shape
 
 Product, Money, Query = store.Product, store.Money, store.Query
 LAMP = Product(id=7, display_name="lamp", price=Money(units=1 << 60), tags=["a"], stock={"x": 1}, color=store.RED)

@@ -28,7 +28,7 @@ from rpcnet._core.schemas.contracts import contract_of, schema_hash
 from rpcnet._core.schemas.schema import describe_method
 from rpcnet._types.annotations import check_annotation
 from rpcnet.errors import ConfigError, InvalidArgument
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 T = TypeVar("T")
 

@@ -28,7 +28,7 @@ from _contracts import (
 
 from rpcnet._core.codec.method_codec import compile_service
 from rpcnet.errors import Internal, InvalidArgument
-from rpcnet.service import Parameter, Requirement, definition_of
+from rpcnet.services import Parameter, Requirement, definition_of
 
 pytestmark = pytest.mark.quick
 

@@ -25,7 +25,7 @@ from rpcnet._core.codec.typed_arrays import LongBody, Parts
 from rpcnet._core.schemas.schema import describe_method
 from rpcnet._types import time_zones
 from rpcnet.errors import Internal, ResourceExhausted
-from rpcnet.service import definition_of, rpc, service
+from rpcnet.services import definition_of, rpc, service
 
 BERLIN, PARIS = ZoneInfo("Europe/Berlin"), ZoneInfo("Europe/Paris")
 EVE = dt.datetime(2030, 3, 30, 12, tzinfo=BERLIN)

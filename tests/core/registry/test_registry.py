@@ -25,7 +25,7 @@ from rpcnet.events import (
     NodeUpdated,
 )
 from rpcnet.selectors import Selector
-from rpcnet.service import BUILTIN_PREFIX
+from rpcnet.services import BUILTIN_PREFIX
 
 pytestmark = pytest.mark.quick
 

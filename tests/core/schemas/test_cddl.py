@@ -20,7 +20,7 @@ from rpcnet._core.schemas.cddl import to_cddl
 from rpcnet._core.schemas.schema import describe_method, describe_service
 from rpcnet._types.levels import show
 from rpcnet.errors import ApplicationError
-from rpcnet.service import definition_of, rpc, service
+from rpcnet.services import definition_of, rpc, service
 
 pytestmark = pytest.mark.medium
 

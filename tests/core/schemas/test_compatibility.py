@@ -34,7 +34,7 @@ from rpcnet._core.schemas.schema import describe_method
 from rpcnet._types.annotations import check_annotation
 from rpcnet._types.levels import show
 from rpcnet.errors import ApplicationError, ConfigError, InvalidArgument
-from rpcnet.service import MethodDefinition, Parameter, Shape
+from rpcnet.services import MethodDefinition, Parameter, Shape
 
 VERSIONS = [Version.of(annotation, values) for annotation, values in TABLE]
 

@@ -27,7 +27,7 @@ from rpcnet._core.codec.method_codec import compile_method
 from rpcnet._core.schemas.compatibility import MAX_PROBLEMS, Changes, changes
 from rpcnet._core.schemas.contracts import schema_hash
 from rpcnet._core.schemas.schema import describe_method
-from rpcnet.service import MethodDefinition, Parameter, Requirement, Shape
+from rpcnet.services import MethodDefinition, Parameter, Requirement, Shape
 
 SCALARS: dict[Any, list[Any]] = {
     bool: [False, True],

@@ -15,7 +15,7 @@ import pytest
 
 import rpcnet
 from rpcnet._core.schemas.contracts import Contract, contract_of, described_service, use_description
-from rpcnet.service import MethodDefinition, Shape, definition_of
+from rpcnet.services import MethodDefinition, Shape, definition_of
 
 
 @attrs.frozen

@@ -15,7 +15,7 @@ from rpcnet._core.codec.typed_arrays import ReceivedParts
 from rpcnet._core.schemas.contracts import contract_of
 from rpcnet._core.schemas.schema import TypeSchema, class_names, describe_service, describe_type, method_with_names
 from rpcnet._json.bodies import embed
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 First, Second = (attrs.make_class("Item", {name: attrs.field(type=int)}) for name in "ab")
 for cls, name in ((First, "a"), (Second, "b")):

@@ -28,7 +28,7 @@ from rpcnet._core.schemas.schema import (
 )
 from rpcnet._core.schemas.wire_forms import show
 from rpcnet.errors import ApplicationError, Status
-from rpcnet.service import definition_of, rpc, service
+from rpcnet.services import definition_of, rpc, service
 
 pytestmark = pytest.mark.quick
 

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import rpcnet
 from rpcnet._core.codec.conversion import Conversions
 from rpcnet._core.schemas import schema
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 
 @rpcnet.service

@@ -15,7 +15,7 @@ import rpcnet
 from rpcnet._core.codec.method_codec import compile_method
 from rpcnet._core.schemas.contracts import contract_of
 from rpcnet._services.batched import split_results
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 
 @rpcnet.service(name="Model")

@@ -13,7 +13,7 @@ import trio.testing
 
 from rpcnet._services.direct import CLOSE_TIMEOUT
 from rpcnet.errors import NotFound
-from rpcnet.service import rpc, service
+from rpcnet.services import rpc, service
 
 
 class Printing:

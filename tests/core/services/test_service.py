@@ -20,7 +20,7 @@ import trio
 
 from rpcnet._types.annotations import check_annotation
 from rpcnet.errors import ApplicationError, ConfigError
-from rpcnet.service import MethodDefinition, Parameter, Requirement, Shape, definition_of, rpc, service
+from rpcnet.services import MethodDefinition, Parameter, Requirement, Shape, definition_of, rpc, service
 
 pytestmark = pytest.mark.quick
 

@@ -13,7 +13,7 @@ import pytest
 from rpcnet._core.schemas.contracts import contract_of
 from rpcnet.errors import ApplicationError, ConfigError, Status
 from rpcnet.selectors import Selector
-from rpcnet.service import (
+from rpcnet.services import (
     Kind,
     MethodDefinition,
     Parameter,

@@ -38,7 +38,7 @@ from rpcnet._types.annotations import check_annotation
 from rpcnet._types.constraints import with_constraints
 from rpcnet._types.fields import Unsupported
 from rpcnet.errors import ConfigError, InvalidArgument
-from rpcnet.service import Kind, definition_of, implementation_of, rpc, service
+from rpcnet.services import Kind, definition_of, implementation_of, rpc, service
 from rpcnet.testing import check_service
 
 # --- types

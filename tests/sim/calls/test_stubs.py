@@ -18,7 +18,7 @@ import rpcnet
 from rpcnet._clients import stubs
 from rpcnet._core.schemas.contracts import contract_of, use_description
 from rpcnet.ext import sync
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 from rpcnet.testing import run
 
 OPTIONS = {

@@ -13,7 +13,7 @@ import trio
 import rpcnet
 from rpcnet._builtin.admin import check_admins, may_change
 from rpcnet._core.keys.keyring import GossipKey
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 from rpcnet.testing import SimulatedCluster, run
 
 pytestmark = pytest.mark.traced

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 import rpcnet
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 from rpcnet.testing import run
 
 

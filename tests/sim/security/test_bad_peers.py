@@ -20,7 +20,7 @@ from rpcnet._core.codec.method_codec import compile_service
 from rpcnet._core.membership.exchanges import AskerExchange, EmptyView
 from rpcnet._core.membership.members import node_id_of
 from rpcnet._net.rpc.session import CLOSE_PROTOCOL_ERROR, CLOSE_VERSION_MISMATCH
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 from rpcnet.testing import SimulatedCluster, run
 
 pytestmark = pytest.mark.medium
