@@ -1,5 +1,5 @@
-"""trio-asyncio for the tests that use its functions. A plain import of version 0.16 fails since Python 3.14."""
+"""trio-asyncio for the tests that use its functions, imported as the manual says."""
 
-from rpcnet._asyncio.trio_asyncio_import import import_trio_asyncio
-
-trio_asyncio = import_trio_asyncio()
+# isort: off
+import rpcnet.ext.asyncio  # noqa: F401 - enables the next import
+import trio_asyncio as trio_asyncio  # noqa: PLC0414 - exported

@@ -64,7 +64,6 @@ async def test_a_handler_can_use_a_library_that_needs_asyncio(tmp_path: Path) ->
 
 
 async def test_a_handler_whose_first_step_passes_its_deadline_is_cancelled(mock_clock: trio.testing.MockClock) -> None:
-    # The asyncio loop of a simulation accepts a timer in the past, and the loop of trio-asyncio does not.
     mock_clock.rate = 1
     was_cancelled = trio.Event()
 

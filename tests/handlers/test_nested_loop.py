@@ -11,6 +11,7 @@ import pytest
 import trio
 
 import rpcnet
+from _trio_asyncio import trio_asyncio
 
 SECURITY = rpcnet.Security.shared_secret(bytes(range(32)))
 
@@ -86,11 +87,55 @@ async def test_the_loops_of_two_nodes_take_turns_and_trio_sees_neither():
         nursery.start_soon(call, second)
 
 
+async def test_a_program_can_use_the_adapters_of_trio_asyncio_beside_a_node():
+    async def numbers():
+        for number in (1, 2):
+            yield await asyncio.sleep(0.001, number)
+
+    async def call_from_asyncio():
+        return await trio_asyncio.trio_as_aio(node.stub(Worker).through_thread)("hello")
+
+    async def mixed():
+        await trio.lowlevel.checkpoint()
+        return await asyncio.sleep(0.001, "mixed")
+
+    async with rpcnet.Node(services=[Worker()], security=SECURITY) as node, trio_asyncio.open_loop() as loop:
+        assert await trio_asyncio.aio_as_trio(call_from_asyncio)() == "HELLO"
+        assert [number async for number in trio_asyncio.aio_as_trio(numbers())] == [1, 2]
+        assert [number async for number in trio_asyncio.run_aio_generator(loop, numbers())] == [1, 2]
+        async with trio_asyncio.aio_as_trio(lock := asyncio.Lock()):
+            assert lock.locked()
+        assert await trio_asyncio.allow_asyncio(mixed) == "mixed"
+        assert await trio_asyncio.run_aio_coroutine(asyncio.sleep(0, "coroutine")) == "coroutine"
+        assert await trio_asyncio.run_aio_future(trio_asyncio.run_trio(trio.to_thread.run_sync, str, 5)) == "5"
+        ran = trio.Event()
+        trio_asyncio.run_trio_task(trio.to_thread.run_sync, trio.from_thread.run_sync, ran.set)
+        await ran.wait()
+
+
+async def test_trio_waits_for_the_cleanup_of_an_asyncio_generator_that_it_cancels():
+    steps = []
+
+    async def silent():
+        try:
+            scope.cancel()
+            yield await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.001)
+            steps.append("cleaned up")
+
+    async with trio_asyncio.open_loop():
+        with trio.CancelScope() as scope:
+            await anext(aiter(trio_asyncio.aio_as_trio(silent())))
+        assert scope.cancelled_caught
+        assert steps == ["cleaned up"]
+
+
 @pytest.mark.medium
-def test_the_import_leaves_asyncio_as_it_was():
+def test_a_program_can_import_trio_asyncio_which_leaves_asyncio_as_it_was():
     program = """
-import asyncio
-from rpcnet._asyncio.trio_asyncio_import import import_trio_asyncio
+import asyncio, sys
+import rpcnet.ext.asyncio
 
 def names():
     return [dict(vars(module)) for module in (asyncio, asyncio.events, asyncio.tasks)]
@@ -99,7 +144,8 @@ async def main():
     return type(asyncio.get_running_loop()).__module__
 
 before = names()
-import_trio_asyncio()
+assert "trio_asyncio" not in sys.modules
+import trio_asyncio
 assert names() == before
 print(asyncio.run(main()))
 """

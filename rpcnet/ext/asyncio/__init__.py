@@ -30,6 +30,11 @@ A few rules apply to rarer programs:
 * Seed sources and the ``acquire`` of a ``LeaseQuorum`` run in Trio. Signals are left to the program.
 * If the thread already runs Trio, entering a block raises ``RuntimeError``, except in an asyncio service.
 * On Windows, the default loop cannot watch the socket, so Trio reads it.
+
+After the import of this module, a Trio program can ``import trio_asyncio``, which otherwise fails since Python 3.14.
+``open_loop``, ``run``, ``aio_as_trio``, ``trio_as_aio``, ``allow_asyncio`` and the ``run_*`` functions work. But Trio
+code has no running asyncio loop, so create futures and tasks with the loop's methods, or inside ``aio_as_trio``.
+Outside of Trio, asyncio keeps its own loop.
 """
 
 from __future__ import annotations
@@ -46,6 +51,7 @@ from rpcnet._asyncio.host import run_in_host
 from rpcnet._asyncio.managers import BridgedBlock
 from rpcnet._asyncio.middleware import middleware
 from rpcnet._asyncio.timeouts import timeout
+from rpcnet._asyncio.trio_asyncio_import import enable_trio_asyncio
 from rpcnet._asyncio.views import call, passed, shown
 from rpcnet._clients.scatter.function import is_function, name_of
 from rpcnet._clients.scatter.scatter import awaitable_of
@@ -65,6 +71,8 @@ __all__ = [
     "scatter",
     "timeout",
 ]
+
+enable_trio_asyncio()
 
 
 def _block[**P, T](opener: Callable[P, AbstractAsyncContextManager[T]]) -> Callable[P, AbstractAsyncContextManager[T]]:
