@@ -188,6 +188,9 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
         PartitionView as PartitionView,
     )
 
+if hasattr(sys, "get_lazy_imports") and sys.get_lazy_imports() == "all":
+    importlib.import_module(f"{__name__}._util.eager_imports").keep_own_imports_eager()
+
 _HOMES: dict[str, tuple[str, ...]] = {
     "_builtin.broadcaster": ("QueryAnswers",),
     "_builtin.keys": ("ClusterKeys", "KeyReport", "KeyUse", "NodeKeys"),

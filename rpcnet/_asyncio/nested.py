@@ -81,7 +81,8 @@ def _remedy() -> str:
     if is_asyncio_imported_late():
         return (
             ", but it was imported after the event loop had started without asyncio; "
-            "import the service at the top of the application's module, not inside its factory"
+            "import the service at the top of the application's module, not inside its factory, "
+            "and name its class there if the import is lazy"
         )
     return (
         ": pip install trio-asyncio, or serve it with `rpcnet run` and @rpcnet.service(asyncio=True), "
