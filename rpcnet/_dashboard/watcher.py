@@ -27,7 +27,7 @@ from rpcnet._handlers.call_listing import CallReport
 from rpcnet._net.environment import current_environment
 from rpcnet.errors import NotFound, RpcNetError
 from rpcnet.events import NodeState
-from rpcnet.service import Shape
+from rpcnet.services import Shape
 
 from .board import Board
 from .figures import CallBook, served_in

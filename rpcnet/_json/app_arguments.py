@@ -34,7 +34,7 @@ from rpcnet._types.frozen_dicts import DICTS
 from rpcnet._util.hidden import Hidden, hides_variables
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, StatusError
-from rpcnet.service import MethodDefinition, definition_of, rpc, service
+from rpcnet.services import MethodDefinition, definition_of, rpc, service
 
 from .invalid import InvalidInput
 from .libraries import message_readers

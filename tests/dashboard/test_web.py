@@ -23,7 +23,7 @@ from rpcnet._dashboard.server import TOKEN_VARIABLE, check_dashboard, serve_dash
 from rpcnet._dashboard.watcher import Watcher
 from rpcnet._net import http as _http
 from rpcnet._util.hidden import Hidden
-from rpcnet.service import rpc
+from rpcnet.services import rpc
 
 TOKEN = "correct-horse-battery"
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import cbor2
 
-from rpcnet.service import Parameter
+from rpcnet.services import Parameter
 
 from .scalars import Conversion, Mismatch
 

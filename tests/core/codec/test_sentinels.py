@@ -12,7 +12,7 @@ from pydantic_core import MISSING
 
 from rpcnet._core.codec.method_codec import compile_method
 from rpcnet.errors import InvalidArgument
-from rpcnet.service import definition_of, rpc, service
+from rpcnet.services import definition_of, rpc, service
 
 UNCHANGED: Any = object()
 

@@ -10,7 +10,7 @@ from _contracts import codec, round_trip
 
 from rpcnet._types.annotations import check_annotation
 from rpcnet.errors import ConfigError, InvalidArgument
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 SOURCE = """
 import dataclasses, json, threading

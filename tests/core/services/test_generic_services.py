@@ -12,7 +12,7 @@ import pytest
 
 from rpcnet._core.codec.method_codec import compile_method
 from rpcnet.errors import ConfigError, InvalidArgument
-from rpcnet.service import definition_of, rpc, service
+from rpcnet.services import definition_of, rpc, service
 
 T = TypeVar("T")
 
