@@ -13,7 +13,7 @@ use super::pace::Pace;
 use super::plan::{Choice, Leaf, Node, NodeId, Plan, Union};
 use super::wire::{Item, Kind, Writer};
 use super::zones::SentZones;
-use super::{Limits, Outcome, Stop, require};
+use super::{Limits, Outcome, Stop, is_one_of, require};
 
 /// Integers up to this size are floats without rounding.
 const MAX_EXACT_FLOAT: u64 = 1 << 53;
@@ -30,7 +30,7 @@ pub struct Encoder<'a, 'py> {
     elements: usize,
     /// The fields of the open objects that have not been written yet.
     fields: Vec<classes::Found<'a, 'py>>,
-    /// None until a datetime is neither naive nor in UTC.
+    /// None until a datetime has a zone that is not fixed.
     zones: Option<Box<SentZones<'py>>>,
 }
 
@@ -83,9 +83,11 @@ impl<'a, 'py> Encoder<'a, 'py> {
             Node::Any => self.any(value),
             Node::Choice(choice) => self.choice(choice, value),
             Node::Leaf(leaf) => self.leaf(leaf, value),
-            Node::Datetime { leaf, utc, key_of, .. } => {
+            Node::Datetime {
+                leaf, fixed, key_of, ..
+            } => {
                 require(is_one_of(&leaf.classes, value))?;
-                match datetime_text(value, utc)? {
+                match datetime_text(value, fixed)? {
                     Some(text) => self.output.item(Item::Text(&text)),
                     None => {
                         let start = self.output.written().len();
@@ -329,13 +331,6 @@ impl<'a, 'py> Encoder<'a, 'py> {
         )
         .any()
     }
-}
-
-#[inline]
-fn is_one_of(classes: &[Py<PyAny>], value: &Bound<'_, PyAny>) -> bool {
-    classes
-        .iter()
-        .any(|class| class.as_ptr() == value.get_type_ptr().cast())
 }
 
 #[inline]

@@ -60,6 +60,14 @@ fn require(condition: bool) -> Outcome<()> {
     if condition { Ok(()) } else { Err(Stop::Declined) }
 }
 
+/// Returns whether a value has exactly one of these classes.
+#[inline]
+fn is_one_of(classes: &[Py<PyAny>], value: &Bound<'_, PyAny>) -> bool {
+    classes
+        .iter()
+        .any(|class| class.as_ptr() == value.get_type_ptr().cast())
+}
+
 /// The limits of a conversion; `rpcnet/_core/codec/native.py` describes them.
 #[derive(FromPyObject)]
 struct Limits {

@@ -8,7 +8,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PySet, PyString, PyType};
 
 use super::blank::Blank;
-use super::leaves::Uuid;
+use super::leaves::{FixedZones, Uuid};
 use super::wire::{Item, Kind, Writer};
 
 type Object = Py<PyAny>;
@@ -26,7 +26,7 @@ pub enum Node {
     Leaf(Leaf),
     Datetime {
         leaf: Leaf,
-        utc: Object,
+        fixed: FixedZones,
         key_of: Object,
         read_zoned: Object,
     },
@@ -201,7 +201,10 @@ impl PlanReader {
             "Leaf" => Node::Leaf(leaf(plan)?),
             "Datetime" => Node::Datetime {
                 leaf: leaf(&plan.getattr("leaf")?)?,
-                utc: get(plan, "utc")?,
+                fixed: FixedZones {
+                    utc: get(plan, "utc")?,
+                    classes: get(plan, "fixed_zones")?,
+                },
                 key_of: get(plan, "key_of")?,
                 read_zoned: get(plan, "read_zoned")?,
             },

@@ -23,9 +23,11 @@ from __future__ import annotations
 
 import collections.abc
 import datetime as dt
+import decimal
 import enum
 import functools
 import inspect
+import sys
 import types
 import uuid
 from collections.abc import Callable, Iterable, Mapping
@@ -69,6 +71,15 @@ from .scalars import array_conversion
 
 _TEXT_LIBRARIES = ("pathlib", "ipaddress", "fractions", "zoneinfo", "pydantic")
 """The libraries whose classes are sent as text. A subclass from the application could run its code."""
+_BUILTIN_LEAVES: Mapping[type, tuple[plans.Function, plans.Function]] = {
+    dt.datetime: (dt.datetime.isoformat, dt.datetime.fromisoformat),
+    dt.date: (dt.date.isoformat, dt.date.fromisoformat),
+    decimal.Decimal: (str, decimal.Decimal),
+}
+"""The functions in C with which ``scalars.py`` writes and reads the most common leaves.
+
+The native codec calls them directly. It needs none of the checks around them, which take longer than they do.
+"""
 _WIRE_TYPES = (*PLAIN_TYPES, list, dict, TypedArray)
 """The types of CBOR items that the native codec tells apart. They are called *wire types*."""
 _EMPTY = (list, dict, set, frozenset, tuple, bytearray)
@@ -133,7 +144,7 @@ class Planner:
             case Form.LEAF if kind is dt.datetime:
                 # The native codec writes datetimes itself. It calls `key_of` for the name of a time zone, and
                 # `read_zoned` to create a datetime in a named zone.
-                return plans.Datetime(self._leaf(kind), key_of, read_zoned)
+                return plans.Datetime(self._leaf(kind), key_of, read_zoned, _fixed_zones())
             case Form.LEAF if kind in LEAF_TYPES or kind.__module__.partition(".")[0] in _TEXT_LIBRARIES:
                 return self._leaf(kind)
             case Form.ARRAY:
@@ -176,6 +187,8 @@ class Planner:
 
     def _leaf(self, kind: type) -> plans.Leaf:
         """Return a plan that calls the Python codec's functions for a single value, such as a date."""
+        if kind in _BUILTIN_LEAVES:
+            return plans.Leaf((kind,), str, *_BUILTIN_LEAVES[kind])
         conversion = self._conversions.of(kind)
         unpack = conversion.unpack
         # The arguments are the classes to send, their wire type, and the functions to and from that type.
@@ -271,6 +284,12 @@ def union_plan(described: Annotation, of: Callable[[Any, str | None], Plan]) -> 
         native_wire = [kind for kind in wire if kind in _WIRE_TYPES]
         planned.append(plans.Member(plan, classes, native_wire, tags.get(member)))
     return plans.Union(planned)
+
+
+def _fixed_zones() -> list[type]:
+    """Return the classes of the time zones that only have an offset. pydantic has its own, even for UTC."""
+    pydantic_core = sys.modules.get("pydantic_core")
+    return [dt.timezone] if pydantic_core is None else [dt.timezone, pydantic_core.TzInfo]
 
 
 def in_sent_order(fields: Mapping[str, Field]) -> list[Field]:

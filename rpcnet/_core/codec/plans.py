@@ -94,6 +94,8 @@ class Datetime(Plan, msgspec.Struct, frozen=True):
     """Returns the name of a ``tzinfo``, such as ``Europe/Paris``; None if it has none."""
     read_zoned: Callable[[str, tuple[str, int]], dt.datetime]
     """Creates a datetime from its text, and from the name of its zone with its ``fold``."""
+    fixed_zones: list[type]
+    """The classes of the time zones that have one offset and no key, such as ``datetime.timezone``."""
     utc: dt.tzinfo = dt.UTC
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import datetime as dt
 import decimal
 import enum
 import gc
@@ -73,6 +74,37 @@ def test_usual_values_need_no_python_codec(seeds: range) -> None:
         if body and not pair.reads_pieces(body) and not body.endswith(b"$rpcnet.zones"):
             declined.append((seed, value))
     assert len(declined) <= len(seeds) // 50, declined  # such as NaN in a model, which is not equal to itself
+
+
+def python_calls(function: Callable[..., Any], *arguments: Any) -> list[str]:
+    """Return the names of the functions written in Python that a call runs."""
+    names: list[str] = []
+    before = sys.getprofile()
+    gc.disable()  # A collection could run the finalizers of other tests' objects.
+    sys.setprofile(lambda frame, event, _: names.append(frame.f_code.co_name) if event == "call" else None)
+    try:
+        function(*arguments)
+    finally:
+        sys.setprofile(before)
+        gc.enable()
+    return names
+
+
+@pytest.mark.parametrize("offset", ["Z", "+00:00", "+05:30", "-00:01", "-23:59", ""])
+def test_a_datetime_with_a_fixed_offset_is_converted_without_python(offset: str) -> None:
+    text = f"2030-01-02T03:04:05.000006{offset}"
+    moments = [pydantic.TypeAdapter(dt.datetime).validate_python(text), dt.datetime.fromisoformat(text)]
+    pair = Pair(list[dt.datetime])
+    body = pair.encode(moments)
+    assert pair.decode(body) == moments
+    writer = pair.native.result._native.writer
+    assert python_calls(writer.encode, moments, False) == python_calls(writer.decode, body) == []
+
+
+@pytest.mark.parametrize("seconds", [1, -3601, 1e-6, 60.000001])
+def test_an_offset_with_seconds_is_sent_in_full(seconds: float) -> None:
+    moment = dt.datetime(2030, 1, 2, tzinfo=dt.timezone(dt.timedelta(seconds=seconds)))
+    assert cbor2.loads(Pair(dt.datetime).encode(moment)) == moment.isoformat()
 
 
 # --- code of the application

@@ -4,10 +4,10 @@ use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PySet};
 
-use super::{Encoder, is_one_of};
+use super::Encoder;
 use crate::codec::plan::{Attributes, Class, Field, Model, Storage};
 use crate::codec::wire::Item;
-use crate::codec::{Outcome, Stop, require};
+use crate::codec::{Outcome, Stop, is_one_of, require};
 
 /// A field that is sent, with its value.
 pub struct Found<'a, 'py> {
