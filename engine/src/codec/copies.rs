@@ -194,6 +194,10 @@ impl<'py> Walk<'_, 'py> {
             return Ok(None);
         }
         if depth < MAX_DEPTH && one.get_type_ptr() == other.get_type_ptr() {
+            // Validators often return an equal scalar. Python decides about the others, such as NaN.
+            if self.plan.is_immutable(one) && one.eq(other).unwrap_or(false) {
+                return Ok(None);
+            }
             if is_sequence(one) && one.len()? == other.len()? {
                 for (index, pair) in one.try_iter()?.zip(other.try_iter()?).enumerate() {
                     if let Some(path) = self.compare(&pair.0?, &pair.1?, depth + 1)? {
@@ -203,6 +207,7 @@ impl<'py> Walk<'_, 'py> {
                 return Ok(None);
             }
             if let Some((keys, first, second)) = values_by_key(one, other) {
+                self.pace.steps(one.len()?)?; // its identical values take no steps of their own
                 return self.compare_each("[{!r:.40}]{}", keys.iter(), &first, &second, depth);
             }
             if let Some(Layout { names, is_in_dict, .. }) = self.plan.layout_of(one) {
@@ -286,13 +291,32 @@ fn shallow<'py>(value: &Object<'py>) -> PyResult<Option<Object<'py>>> {
 
 type Columns<'py> = (Vec<Object<'py>>, Vec<Object<'py>>, Vec<Object<'py>>);
 
-/// Returns the keys and the values of two dicts, if their keys are the same objects in the same order.
+/// Returns the keys under which two dicts have different objects, and these objects.
+///
+/// The result is None unless the dicts have the same keys in the same order.
 fn values_by_key<'py>(one: &Object<'py>, other: &Object<'py>) -> Option<Columns<'py>> {
     let (one, other) = (one.cast_exact::<PyDict>().ok()?, other.cast_exact::<PyDict>().ok()?);
-    let (keys, first): (Vec<_>, Vec<_>) = one.iter().unzip();
-    let (other_keys, second): (Vec<_>, Vec<_>) = other.iter().unzip();
-    let are_same = keys.len() == other_keys.len() && keys.iter().zip(&other_keys).all(|(key, other)| key.is(other));
-    are_same.then_some((keys, first, second))
+    if one.len() != other.len() {
+        return None;
+    }
+    let mut columns = Columns::default();
+    for ((key, first), (other_key, second)) in one.iter().zip(other.iter()) {
+        if !is_same_key(&key, &other_key) {
+            return None;
+        }
+        if !first.is(&second) {
+            columns.0.push(key);
+            columns.1.push(first);
+            columns.2.push(second);
+        }
+    }
+    Some(columns)
+}
+
+/// Compares two keys without running any code of their classes.
+fn is_same_key(one: &Object<'_>, other: &Object<'_>) -> bool {
+    let is_text = |key: &Object<'_>| key.is_exact_instance_of::<PyString>();
+    one.is(other) || (is_text(one) && is_text(other) && one.eq(other).unwrap_or(false))
 }
 
 fn inside<'py>(form: &str, step: &Object<'py>, path: &Object<'py>) -> PyResult<Option<Object<'py>>> {

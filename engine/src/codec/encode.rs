@@ -18,6 +18,9 @@ use super::{Limits, Outcome, Stop, is_one_of, require};
 /// Integers up to this size are floats without rounding.
 const MAX_EXACT_FLOAT: u64 = 1 << 53;
 
+/// The objects that Python must check before their bytes are sent, inner objects first; None if there are none.
+type Checks<'py> = Option<Bound<'py, PyList>>;
+
 pub struct Encoder<'a, 'py> {
     py: Python<'py>,
     plan: &'a Plan,
@@ -32,6 +35,9 @@ pub struct Encoder<'a, 'py> {
     fields: Vec<classes::Found<'a, 'py>>,
     /// None until a datetime has a zone that is not fixed.
     zones: Option<Box<SentZones<'py>>>,
+    checks: Checks<'py>,
+    /// Whether Python checks any object, now or afterwards. That is slow, so the value is bulky much earlier.
+    is_checked_in_python: bool,
 }
 
 impl<'a, 'py> Encoder<'a, 'py> {
@@ -47,22 +53,25 @@ impl<'a, 'py> Encoder<'a, 'py> {
             elements: 0,
             fields: Vec::new(),
             zones: None,
+            checks: None,
+            is_checked_in_python: false,
         }
     }
 
-    pub fn message(mut self, value: &Bound<'py, PyAny>) -> Outcome<Vec<u8>> {
+    /// Returns the bytes, and the checks that must pass before they are sent.
+    pub fn message(mut self, value: &Bound<'py, PyAny>) -> Outcome<(Vec<u8>, Checks<'py>)> {
         self.value(&self.plan[self.plan.root], value)?;
         if let Some(zones) = &self.zones {
             zones.append_to(&mut self.output, &self.limits.zones_end, &mut self.pace)?;
         }
-        Ok(self.output.into_bytes())
+        Ok((self.output.into_bytes(), self.checks))
     }
 
-    /// Returns the bytes and the number of elements. Zones are declined, because they follow the whole message.
-    pub fn piece(mut self, value: &Bound<'py, PyAny>) -> Outcome<(Vec<u8>, usize)> {
+    /// Also returns the number of elements. Zones are declined, because they follow the whole message.
+    pub fn piece(mut self, value: &Bound<'py, PyAny>) -> Outcome<(Vec<u8>, usize, Checks<'py>)> {
         self.value(&self.plan[self.plan.root], value)?;
         require(!self.zones.is_some_and(|zones| zones.has_any_since(0)))?;
-        Ok((self.output.into_bytes(), self.elements))
+        Ok((self.output.into_bytes(), self.elements, self.checks))
     }
 
     #[inline]
@@ -230,8 +239,13 @@ impl<'a, 'py> Encoder<'a, 'py> {
     fn count(&mut self, more: usize) -> Outcome<()> {
         self.elements += more;
         let limits = self.limits;
-        let is_long = self.elements > limits.many_elements && self.output.written().len() > limits.bulky_bytes;
-        if (is_long || self.elements > limits.bulky_elements) && !self.pace.may_pause() {
+        let (max_elements, max_bytes) = if self.is_checked_in_python {
+            (limits.checked_elements, limits.checked_bytes)
+        } else {
+            (limits.bulky_elements, limits.bulky_bytes)
+        };
+        let is_long = self.elements > limits.many_elements && self.output.written().len() > max_bytes;
+        if (is_long || self.elements > max_elements) && !self.pace.may_pause() {
             return Err(Stop::Bulky);
         }
         Ok(())

@@ -65,7 +65,7 @@ pub fn datetime_text(value: &Bound<'_, PyAny>, fixed: &FixedZones) -> Outcome<Op
 }
 
 fn iso_text(moment: Moment, offset: Offset) -> Vec<u8> {
-    const FIELDS: [(&[u8], u32); 7] = [
+    const FIELDS: [(&[u8], usize); 7] = [
         (b"", 4),
         (b"-", 2),
         (b"-", 2),
@@ -90,12 +90,13 @@ fn iso_text(moment: Moment, offset: Offset) -> Vec<u8> {
 }
 
 /// Appends a number with leading zeros.
-fn push_digits(text: &mut Vec<u8>, number: u32, digits: u32) {
-    text.extend(
-        (0..digits)
-            .rev()
-            .map(|place| b'0' + (number / 10u32.pow(place) % 10) as u8),
-    );
+fn push_digits(text: &mut Vec<u8>, mut number: u32, digits: usize) {
+    let start = text.len();
+    text.resize(start + digits, b'0');
+    for digit in text[start..].iter_mut().rev() {
+        *digit += (number % 10) as u8;
+        number /= 10;
+    }
 }
 
 /// Converts a `UUID`, which holds its value as the attribute `int`.

@@ -5,7 +5,8 @@
 //! * The Python codec in `rpcnet/_core/codec` is the reference. This one gives the same bytes and values, or
 //!   declines. It reports no errors of its own: the Python codec then converts the same value.
 //! * It runs no code of the application, so it may decline at any point without a visible effect.
-//!   Around such code, the Python codec leads, and passes the rest to this one; see `split.py`.
+//!   Such code runs afterwards: a sender gets a list of the objects that it must still check (`rebuilding.py`), and a
+//!   receiver gets the fields from which it creates the objects (`split.py`).
 //! * It holds the interpreter lock. During a long conversion it calls a Python function at intervals, which lets other
 //!   threads run and may end the work.
 
@@ -22,7 +23,7 @@ mod zones;
 
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
-use pyo3::types::PyBytes;
+use pyo3::types::{PyBytes, PyString};
 
 pub use copies::Copier;
 use decode::Decoder;
@@ -77,11 +78,14 @@ struct Limits {
     long_message_bytes: usize,
     bulky_elements: usize,
     bulky_bytes: usize,
+    checked_elements: usize,
+    checked_bytes: usize,
     many_elements: usize,
     max_sorted: usize,
     max_collisions: usize,
     steps_per_key: usize,
     unset_key: String,
+    extra_key: Py<PyString>,
     zones_end: Vec<u8>,
     reads_zones: bool,
     encoded: Py<PyAny>,
@@ -107,21 +111,32 @@ impl Codec {
     }
 
     /// Returns the bytes of a value, or `NotImplemented`. Raises `Bulky` for a bulky value unless it may block.
+    ///
+    /// If objects in the value must still be checked, the result is a pair of the bytes and a list of these checks.
     #[pyo3(signature = (value, may_block, /))]
     fn encode<'py>(&self, value: &Bound<'py, PyAny>, may_block: bool) -> PyResult<Bound<'py, PyAny>> {
         let py = value.py();
         let pace = Pace::new(may_block.then(|| self.limits.checkpoint.bind(py)));
-        let body = Encoder::new(py, &self.plan, &self.limits, pace).message(value);
-        self.finish(py, body.and_then(|body| Ok(new_bytes(py, &body)?.into_any())))
+        let message = Encoder::new(py, &self.plan, &self.limits, pace).message(value);
+        let result = message.and_then(|(body, checks)| {
+            let body = new_bytes(py, &body)?;
+            Ok(match checks {
+                Some(checks) => (body, checks).into_pyobject(py)?.into_any(),
+                None => body.into_any(),
+            })
+        });
+        self.finish(py, result)
     }
 
-    /// Returns the bytes of a value inside a message and the number of its elements, or `NotImplemented`.
+    /// Returns the bytes of a value inside a message, the number of its elements and its checks, or `NotImplemented`.
     #[pyo3(signature = (value, /))]
     fn encode_piece<'py>(&self, value: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
         let py = value.py();
         let piece = match Encoder::new(py, &self.plan, &self.limits, Pace::new(None)).piece(value) {
             Err(Stop::Bulky) => Err(Stop::Declined),
-            other => other.and_then(|(data, count)| Ok((new_bytes(py, &data)?, count).into_pyobject(py)?.into_any())),
+            other => other.and_then(|(data, count, checks)| {
+                Ok((new_bytes(py, &data)?, count, checks).into_pyobject(py)?.into_any())
+            }),
         };
         self.finish(py, piece)
     }

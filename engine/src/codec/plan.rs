@@ -7,6 +7,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PySet, PyString, PyType};
 
+use super::Limits;
 use super::blank::Blank;
 use super::leaves::{FixedZones, Uuid};
 use super::wire::{Item, Kind, Writer};
@@ -95,6 +96,15 @@ pub struct Class {
     pub classes: Vec<Object>,
     pub fields: Vec<Field>,
     pub storage: Storage,
+    pub extra: Option<NodeId>,
+    pub round_trip: Option<Object>,
+}
+
+impl Class {
+    /// Returns whether a name is not available for an extra field.
+    pub fn reserves(&self, name: &[u8], limits: &Limits) -> bool {
+        name == limits.unset_key.as_bytes() || self.fields.iter().any(|field| field.text.as_bytes() == name)
+    }
 }
 
 pub enum Storage {
@@ -112,8 +122,15 @@ pub struct Attributes {
 }
 
 pub struct Model {
-    pub validate: Object,
     pub is_default: Object,
+    pub content: Option<Object>,
+    pub validation: Option<Validation>,
+}
+
+pub struct Validation {
+    pub validate: Object,
+    pub build: Object,
+    pub check: Object,
     pub direct: Option<Direct>,
 }
 
@@ -125,6 +142,8 @@ pub struct Direct {
 
 pub struct Field {
     pub name: Py<PyString>,
+    /// The name again, for comparisons without the interpreter.
+    pub text: String,
     /// The encoded name.
     pub key: Vec<u8>,
     pub node: NodeId,
@@ -254,6 +273,8 @@ impl PlanReader {
                 classes: get(plan, "classes")?,
                 fields: each(plan, "fields", |field| self.field(field))?,
                 storage: storage(&plan.getattr("storage")?)?,
+                extra: optional(plan, "extra", |extra| self.node(extra))?,
+                round_trip: get(plan, "round_trip")?,
             }),
             other => return Err(unknown(other)),
         })
@@ -290,6 +311,7 @@ impl PlanReader {
                 "leave out" => Missing::LeaveOut,
                 other => return Err(unknown(other)),
             },
+            text: name,
         })
     }
 }
@@ -305,13 +327,20 @@ fn storage(plan: &Bound<'_, PyAny>) -> PyResult<Storage> {
         }),
         "Items" => Storage::Items,
         "Model" => Storage::Model(Model {
-            validate: get(plan, "validate")?,
             is_default: get(plan, "is_default")?,
-            direct: get::<Option<Bound<'_, PyAny>>>(plan, "direct")?
-                .as_ref()
-                .map_or(Ok(None), direct)?,
+            content: get(plan, "content")?,
+            validation: optional(plan, "validation", validation)?,
         }),
         other => return Err(unknown(other)),
+    })
+}
+
+fn validation(plan: &Bound<'_, PyAny>) -> PyResult<Validation> {
+    Ok(Validation {
+        validate: get(plan, "validate")?,
+        build: get(plan, "build")?,
+        check: get(plan, "check")?,
+        direct: optional(plan, "direct", direct)?.flatten(),
     })
 }
 
@@ -384,6 +413,16 @@ pub fn each<'py, T>(
     mut read: impl FnMut(&Bound<'py, PyAny>) -> PyResult<T>,
 ) -> PyResult<Vec<T>> {
     plan.getattr(name)?.try_iter()?.map(|part| read(&part?)).collect()
+}
+
+/// Reads an attribute that may be None.
+fn optional<'py, T>(
+    plan: &Bound<'py, PyAny>,
+    name: &str,
+    read: impl FnOnce(&Bound<'py, PyAny>) -> PyResult<T>,
+) -> PyResult<Option<T>> {
+    let part = plan.getattr(name)?;
+    (!part.is_none()).then(|| read(&part)).transpose()
 }
 
 fn unknown(name: &str) -> PyErr {

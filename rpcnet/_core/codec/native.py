@@ -8,10 +8,12 @@ The rules of this file:
 
 * The Python codec is the reference. The native codec either gives the same bytes and values, or *declines* by returning
   ``NotImplemented``. The Python codec then converts the same value, and reports any error.
-* So the native codec declines whatever is invalid or near a limit, and whatever is unusual: subclasses, classes with
-  code of their own, buffers, long arrays, integers beyond 64 bits, and fields that are unknown or in another order.
+* So the native codec declines whatever is invalid or near a limit, and whatever is unusual: subclasses, buffers, long
+  arrays, integers beyond 64 bits, and fields that are unknown or in another order.
+* The native codec runs no code of the application, such as validators. It encodes the objects that have such code, and
+  returns a list of *checks*, which Python must run before the bytes are sent; see ``rebuilding.py``.
 * The annotations of a message may show that it has unusual parts, and the two codecs then *split* the work; see
-  ``split.py``. Take an ``Order`` that has a validator, and a list of thousands of plain ``Line`` objects. The Python
+  ``split.py``. Take an ``Order`` that has a buffer, and a list of thousands of plain ``Line`` objects. The Python
   codec *packs* the order into plain data, here a dict, and *unpacks* it at the receiver. The native codec converts the
   list, which is called a *piece*.
 * A *bulky* value has too many elements for the event loop. The native codec is quicker, so its limits are higher.
@@ -25,7 +27,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from rpcnet._types.fields import UNSET_KEY
+from rpcnet._types.fields import EXTRA_KEY, UNSET_KEY
 from rpcnet.service import MethodDefinition
 
 from .bulky import (
@@ -44,6 +46,7 @@ from .conversion import HUGE, MEASURED, Conversions
 from .copies import Copier
 from .planner import Planner
 from .plans import AnyData, Arguments, Copying, Plan
+from .rebuilding import passes_round_trips
 from .scalars import Conversion
 from .split import PIECES_BYTES, SplitConversions, SplitPlanner
 from .typed_arrays import LONG_MESSAGE, LONG_STRING, LongBody, Parts, ReceivedParts
@@ -64,6 +67,10 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """A value whose containers have more elements is bulky."""
     bulky_bytes: int = BULKY_PART_BYTES
     """A value that takes more bytes is bulky too, if it has more than ``many_elements``."""
+    checked_elements: int
+    """Takes the place of ``bulky_elements`` once a value has an object that Python must check, which is slow."""
+    checked_bytes: int = BULKY_PART_BYTES
+    """Takes the place of ``bulky_bytes`` in that case."""
     many_elements: int = MEASURED
     """The number of elements from which ``bulky_bytes`` applies."""
     long_string_bytes: int = LONG_STRING
@@ -78,6 +85,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """How often a key may find its bucket in a hash table taken, on average; see ``collisions.py``."""
     unset_key: str = UNSET_KEY
     """The key under which a pydantic model lists its fields that were never set."""
+    extra_key: str = EXTRA_KEY
+    """The key under which the dict of an object's fields has those that its class does not declare."""
     zones_end: bytes = ZONES.end
     """The last bytes of a message with time zones."""
     reads_zones: bool = False
@@ -94,10 +103,13 @@ class Codec(Protocol):
     """Converts the values of one plan."""
 
     def encode(self, value: object, may_block: bool, /) -> Any:  # noqa: FBT001 - keywords are slower
-        """Return the bytes of a value, or ``NotImplemented``. Unless ``may_block``, a bulky value raises ``Bulky``."""
+        """Return the bytes of a value, or ``NotImplemented``. Unless ``may_block``, a bulky value raises ``Bulky``.
+
+        If there are checks, the result is a pair of the bytes and the checks.
+        """
 
     def encode_piece(self, value: object, /) -> Any:
-        """Return the bytes of a value and the number of its elements, or ``NotImplemented``.
+        """Return the bytes of a value, the number of its elements and its checks or None; or ``NotImplemented``.
 
         In addition to what ``encode`` declines, this declines bulky values and datetimes with time zones.
         """
@@ -177,7 +189,9 @@ class NativeCodecs:
         self._planner = Planner(conversions)
         sizer = conversions.sizer
         depth = min(max_depth, _MAX_DEPTH)
-        self._limits = Limits(max_depth=depth, max_bytes=sizer.max_bytes, bulky_elements=sizer.max_count)
+        self._limits = Limits(
+            max_depth=depth, max_bytes=sizer.max_bytes, bulky_elements=sizer.max_count, checked_elements=sizer.max_count
+        )
         if engine is not None:
             # This block prepares for messages on which the two codecs split the work. Pieces have a lower size limit,
             # because each is a copy in memory, which is wasted if the message turns out to be too large.
@@ -187,7 +201,7 @@ class NativeCodecs:
             self._split_planner = SplitPlanner(self._planner)
             """Makes the plans with which a reader finishes only the pieces of a message."""
             self._split = SplitConversions(
-                conversions, self._planner, lambda plan: engine(plan, limits).encode_piece, engine.copier
+                conversions, self._planner, lambda plan: _piece_encoder(engine(plan, limits)), engine.copier
             )
             """The conversions that leave the pieces to the native codec."""
 
@@ -214,7 +228,7 @@ class NativeCodecs:
         if self.engine is None:
             return Native(), conversions
         limits = msgspec.structs.replace(self._limits, reads_zones=has_zones)
-        plan = join(list(map(self._planner.of, annotations)))
+        plan = join(self._planner.of_each(annotations, self.engine.copier))
         codec = self.engine(plan, _for_whole_messages(limits))
 
         # In the usual case, the native codec converts whole messages in both directions. Two kinds of parts rule that
@@ -234,6 +248,19 @@ class NativeCodecs:
         # it finishes only the pieces, and leaves the rest as plain data.
         reader = self.engine(join(list(map(self._split_planner.of, annotations))), limits)
         return Native(codec, reader, self._packed, split), conversions
+
+
+def _piece_encoder(codec: Codec) -> Callable[[object], Any]:
+    """Return a function that encodes and checks a piece. It returns the bytes and the number of their elements."""
+
+    def encode_piece(value: object) -> Any:
+        piece = codec.encode_piece(value)
+        if piece is NotImplemented:
+            return NotImplemented
+        data, elements, checks = piece
+        return (data, elements) if checks is None or passes_round_trips(checks) else NotImplemented
+
+    return encode_piece
 
 
 def _for_whole_messages(limits: Limits) -> Limits:

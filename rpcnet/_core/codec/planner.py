@@ -13,6 +13,8 @@ The rules of this file:
   application must not run twice, so no plan runs any: no validators, converters, factories, properties, finalizers or
   hand-written constructors. Most functions in this file find out whether a class has such code. Code of libraries may
   run, such as the constructor that ``dataclass`` generates.
+* A class with such code still gets a plan, so that the native codec walks its fields. Python runs the code once the
+  native codec has finished: the sender in ``passes_round_trips``, and the receiver in ``split.py``.
 * The only exception is ``__hash__`` and ``__eq__`` of keys and of the elements of sets. These methods do run, and at
   other times than in the Python codec.
 
@@ -39,6 +41,7 @@ import cbor2
 from rpcnet._core.codec import plans
 from rpcnet._types.annotations import (
     describe,
+    extra_of,
     fields_of,
     parts,
     runtime_types,
@@ -56,7 +59,8 @@ from rpcnet._types.flags import has_own_missing
 from rpcnet._types.forms import Form
 from rpcnet._types.levels import LEAF_TYPES, PLAIN_TYPES, Annotation, sent_literal, strip
 from rpcnet._types.models import is_model, is_typed_dict, model_of, same_classes
-from rpcnet._types.pydantic_kinds import is_root_model
+from rpcnet._types.pydantic_kinds import config_of, is_root_model
+from rpcnet._types.rows import is_row_class
 from rpcnet._types.time_zones import key_of, read_zoned
 from rpcnet._types.validation import Validation, is_pure, validation_of
 from rpcnet._util.introspection import signature_of
@@ -64,7 +68,7 @@ from rpcnet._util.introspection import signature_of
 from .array_plans import array_plan
 from .bulky import checkpoint
 from .conversion import Conversions, members_by_class, members_by_wire
-from .copies import IMMUTABLE, copied, difference, layout_of
+from .copies import COPIER, IMMUTABLE, Copier, copied, difference, layout_of
 from .plans import Plan
 from .rebuilding import Rebuilder
 from .scalars import array_conversion
@@ -98,10 +102,17 @@ class Planner:
     def __init__(self, conversions: Conversions) -> None:
         self._conversions = conversions
         self._made: dict[Annotation, Plan] = {}
+        self._copier: Callable[[], Copier] = lambda: COPIER
+        """Returns the copier for the classes that are being planned."""
         self.cannot_decode = plans.Search(plans.stops_decoding)
         """Takes a plan, and returns whether the native codec always declines to receive some part of it."""
         self.may_not_encode = plans.Search(lambda part: plans.stops_encoding(part) or isinstance(part, plans.Array))
         """Takes a plan, and returns whether the native codec may decline to send some part, such as a long array."""
+
+    def of_each(self, annotations: list[Any], copier: Callable[[plans.Copying], Copier]) -> list[Plan]:
+        """Return the plans for the annotations of a message. ``copier`` takes a plan, and returns the native copier."""
+        self._copier = functools.cache(lambda: copier(copying_plan(annotations)))  # Most messages need none.
+        return list(map(self.of, annotations))
 
     def of(self, annotation: Any) -> Plan:
         """Return the plan for an annotation that :func:`check_annotation` has accepted, with its constraints.
@@ -213,7 +224,23 @@ class Planner:
             )
             for field in in_sent_order(fields)
         ]
-        return plans.Class(_classes_of(described), planned, storage)
+        # Only the extra fields of a pydantic model are in a dict of their own, where the native codec finds them.
+        extra = extra_of(described) if model.knows_unset else None
+        return plans.Class(
+            _classes_of(described),
+            planned,
+            storage,
+            None if extra is None else self.of(extra),
+            self._round_trip(cls, model, storage),
+        )
+
+    def _round_trip(self, cls: type, model: Model, storage: object) -> Rebuilder | None:
+        """Return the ``Rebuilder`` with which Python checks the objects that the native codec has encoded, if any."""
+        if not model.is_validated or not plans.stops_decoding(storage):
+            return None  # Either the sender checks nothing, or the check runs no code and is left to the native codec.
+        if model.has_code and not self._conversions.peer_has_classes:
+            return None  # The receiver will not run the code, so the sender need not try it out.
+        return Rebuilder(cls, model, self._copier())
 
     def _storage(self, cls: Any, model: Model) -> plans.Attributes | plans.Items | plans.Model | None:
         """Return how the native codec reads and creates the objects of a class; None if it can do neither.
@@ -226,8 +253,8 @@ class Planner:
         | ----------------------------------- | ----------------- | --------------------------------- |
         | typed dict                          | ``Items``         | (has none)                        |
         | attrs class, dataclass, named tuple | ``Attributes``    | ``Attributes`` that can only send |
-        | pydantic model                      | ``Model``         | None                              |
-        | msgspec struct, pydantic dataclass  | ``Attributes``    | None                              |
+        | pydantic model                      | ``Model``         | ``Model`` that can only send      |
+        | msgspec struct, pydantic dataclass  | ``Attributes``    | ``Attributes`` that can only send |
         """
         if is_typed_dict(cls):
             return plans.Items()  # The objects are dicts, whose items are the fields.
@@ -242,30 +269,64 @@ class Planner:
             # always works. `_blank` and `_constructor` provide shortcuts, or None if the class does not allow them.
             return plans.Attributes(can_read, model.build, _blank(cls, model.fields), _constructor(cls, model.fields))
 
-        # The classes of pydantic and msgspec are validated at the sender too, so code rules out both directions.
-        validation = Validation.CODE if has_code else validation_of(cls)
-        if validation is Validation.CODE:
+        if _needs_code_to_send(cls, model):
             return None
+        validation = Validation.CODE if has_code else validation_of(cls)
         is_pydantic_model = model.knows_unset  # No other kind of class records which of its fields were never set.
         if is_pydantic_model:
-            from rpcnet._types.pydantic_classes import validator_of  # noqa: PLC0415 - only for pydantic
-
-            validate = functools.partial(validator_of(cls), by_name=True, by_alias=False)
-            # If validation would only check the types, `direct` lets the native codec create objects without it.
-            direct = _direct(cls, model) if validation is Validation.TYPES else None
-            # `is_default` is for sending the fields that were never set; see `plans.Model`.
-            return plans.Model(validate, is_default, direct)
+            return _model_storage(cls, model, validation)
 
         # msgspec structs and pydantic dataclasses remain.
         can_read = _has_plain_attributes(cls, model.fields)
         if validation is Validation.TYPES:  # Validation would only check the types, which the native codec does anyway.
             constructor = _constructor(cls, model.fields)
             return plans.Attributes(can_read, lambda values: cls(**values), constructor=constructor)
+        # The library may create the inner objects again, which would run their code.
+        if validation is Validation.CODE or any(map(_runs_code, _inner_parts(model))):
+            return plans.Attributes(can_read)
         # Validation checks constraints too, so it must run, and may change a value. `_sender_check` detects that.
-        inner_parts = (part for field in model.fields.values() for part in parts(field.annotation))
-        if any(map(_runs_code, inner_parts)):
-            return None  # The library may create the inner objects again, which would run their code.
         return plans.Attributes(can_read, model.build, check=_sender_check(cls, model))
+
+
+def _model_storage(cls: type, model: Model, validation: Validation) -> plans.Model:
+    """Return how the native codec reads and creates the objects of a pydantic model."""
+    # `model.content` finds the members of enums again, if an object only stores their values.
+    content = model.content if _enums_stored_as_values(cls, model) else None
+    if validation is Validation.CODE:
+        return plans.Model(is_default, content, None)
+    from rpcnet._types.pydantic_classes import validator_of  # noqa: PLC0415 - only for pydantic
+
+    validate = functools.partial(validator_of(cls), by_name=True, by_alias=False)
+    # If validation would only check the types, `direct` lets the native codec create objects without it.
+    direct = _direct(cls, model) if validation is Validation.TYPES else None
+    return plans.Model(is_default, content, plans.Validation(validate, direct, model.build, _sender_check(cls, model)))
+
+
+def _needs_code_to_send(cls: type, model: Model) -> bool:
+    """Return whether only the Python codec can find out what to send for an object of pydantic or msgspec."""
+    if any(field.delegate for field in model.fields.values()):
+        return True  # pydantic's serializers write such a field.
+    if has_iterators(cls) or is_row_class(cls):
+        return True  # Reading an iterator runs its code, and a database row must be examined first.
+    enums = _enums_stored_as_values(cls, model)
+    if not model.knows_unset:
+        return bool(enums)  # The native codec reads the attributes of a dataclass, and would miss the members.
+    return any(map(has_own_missing, enums))  # Looking for a member may call `_missing_`.
+
+
+def _enums_stored_as_values(cls: type, model: Model) -> list[type]:
+    """Return the enums in the fields of a pydantic class, if it has ``use_enum_values``."""
+    if not config_of(cls).get("use_enum_values"):
+        return []
+    inside = _inner_parts(model)
+    literals = [type(value) for part in inside if part.form is Form.LITERAL for value in part.arguments]
+    enums = [part.type for part in inside if part.form is Form.ENUM]
+    return enums + [kind for kind in literals if issubclass(kind, enum.Enum)]
+
+
+def _inner_parts(model: Model) -> list[Annotation]:
+    """Return the parts of the annotations of a class's fields, at any depth."""
+    return [part for field in model.fields.values() for part in parts(field.annotation)]
 
 
 def union_plan(described: Annotation, of: Callable[[Any, str | None], Plan]) -> Plan:

@@ -11,7 +11,8 @@ The rules of this file:
 * A plan only covers the usual values of its annotation. The native codec *declines* all other values, and the Python
   codec then converts them; see ``native.py``.
 * A message may be declined halfway and converted again. So no function in a plan runs code of the application, or has a
-  lasting effect. If such a function raises, the codec declines.
+  lasting effect. If such a function raises, the codec declines. ``Class.round_trip`` does run such code, but Python
+  uses it after the codec has finished.
 
 Two names of attributes occur in several classes:
 
@@ -229,15 +230,28 @@ class Direct(msgspec.Struct, frozen=True):
     """The names of all fields."""
 
 
-class Model(msgspec.Struct, frozen=True):
-    """The ``storage`` of a pydantic model, which knows which of its fields were set."""
+class Validation(msgspec.Struct, frozen=True):
+    """How the codec creates and checks the objects of a pydantic model that has no code of the application."""
 
     validate: Function
     """Creates an object from a dict of fields. The sender does so too, and declines unless it gets the same fields."""
-    is_default: Function
-    """Takes a value and a field's default, and returns whether the value is that default."""
     direct: Direct | None
     """Replaces ``validate`` on both sides if that only checks the types, which the codec has done already."""
+    build: Function
+    """Replaces ``validate`` at the receiver for an object with extra fields."""
+    check: Function
+    """Replaces ``validate`` at the sender for such an object, and if the model has a ``content``. Takes the object."""
+
+
+class Model(msgspec.Struct, frozen=True):
+    """The ``storage`` of a pydantic model, which knows which of its fields were set."""
+
+    is_default: Function
+    """Takes a value and a field's default, and returns whether the value is that default."""
+    content: Function | None
+    """Returns the dict of the fields to send; None if they are in the object's ``__dict__`` as they are sent."""
+    validation: Validation | None
+    """None if validation may run code of the application. Objects cannot be received then."""
 
 
 class Class(Plan, msgspec.Struct, frozen=True):
@@ -249,6 +263,13 @@ class Class(Plan, msgspec.Struct, frozen=True):
     """The fields, in the order in which they are sent."""
     storage: Attributes | Items | Model
     """Where an object keeps its fields, and how one is created."""
+    extra: Plan | None = None
+    """The plan for the fields that the class does not declare; None if the codec declines them."""
+    round_trip: object = None
+    """The ``Rebuilder`` with which the sender must check each object, if that runs code of the application.
+
+    The codec does not use it. It returns a list of *checks* with the bytes: this value, the object, and its fields.
+    """
 
 
 class Search:
@@ -279,7 +300,7 @@ class Search:
         return False
 
 
-_PARTS = (Plan, Member, Field, Attributes)
+_PARTS = (Plan, Member, Field, Attributes, Model)
 """The classes through which a ``Search`` goes."""
 
 
@@ -294,6 +315,8 @@ def stops_decoding(part: object) -> bool:
     """Return whether the codec cannot receive the values of a part of a plan."""
     if isinstance(part, Checked):
         return part.check is None
+    if isinstance(part, Model):
+        return part.validation is None
     return isinstance(part, Unsupported) or (isinstance(part, Attributes) and part.build is None)
 
 

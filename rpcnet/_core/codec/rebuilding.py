@@ -21,6 +21,9 @@ field depends on the library:
   their objects, with or without code. That method creates the object from its fields, as the receiver will. If that
   changes a field, the call is rejected, unless the change is certainly a correction.
 
+The native codec must not run any code, so it returns the objects to check with the bytes that it has written.
+:func:`passes_round_trips` then checks them.
+
 ``Rebuilder.coerced`` has a separate job at the sender: it lets pydantic convert a field that has the wrong type.
 """
 
@@ -29,6 +32,7 @@ from __future__ import annotations
 import contextlib
 import copy
 from collections.abc import Callable, Mapping, Sized
+from contextvars import ContextVar
 from typing import Any
 
 from rpcnet._types.delegation import inferred_json, is_partly_typed
@@ -36,11 +40,39 @@ from rpcnet._types.fields import EXTRA_KEY, UNSET_KEY, Model
 from rpcnet._types.iterables import has_raw_iterator
 from rpcnet._types.pydantic_kinds import field_reader
 
+from .bulky import paced
 from .copies import COPIER, IMMUTABLE, MISSING, Copier, restored
 from .scalars import Mismatch
 
 _CHANGES = "would change it, so it cannot arrive as it was sent; its validators must leave a finished value alone"
 DELEGATED_REMEDY = "give the field a serializer and a validator that keep all its data, or use rpcnet.register_type"
+
+type Check = tuple[Rebuilder, Any, dict[str, Any]]
+"""An object that the native codec has encoded, between the ``Rebuilder`` of its class and the dict of its fields."""
+
+type Outcomes = dict[tuple[type, int], tuple[object, Exception | None]]
+"""For an annotated class and the id of an object: the object, which keeps its id unique, and its error or None."""
+
+KNOWN_OUTCOMES: ContextVar[Outcomes] = ContextVar("rpcnet outcomes of checks")
+"""The outcomes of the checks of the message that is being encoded, once one check has failed; otherwise empty.
+
+After a failure the Python codec packs the message, because only that codec can name the path of the error. It finds the
+outcomes here, so that no validator runs twice.
+"""
+
+
+def passes_round_trips(checks: list[Check]) -> bool:
+    """Return whether some objects will arrive as they are. A failure fills ``KNOWN_OUTCOMES``."""
+    for index, (rebuilder, value, content) in enumerate(paced(checks)):
+        try:
+            rebuilder.check_round_trip(value, content, content)
+        except Exception as error:  # noqa: BLE001 - code of the application
+            outcomes = KNOWN_OUTCOMES.get()
+            for earlier_rebuilder, earlier_value, _ in checks[:index]:
+                outcomes[earlier_rebuilder.cls, id(earlier_value)] = earlier_value, None
+            outcomes[rebuilder.cls, id(value)] = value, error
+            return False
+    return True
 
 
 class Rebuilder:
@@ -58,6 +90,7 @@ class Rebuilder:
     """
 
     def __init__(self, cls: type, model: Model, copier: Copier = COPIER) -> None:
+        self.cls = cls
         self._copied = copier.copied
         self._difference = copier.difference
         self._name = cls.__name__
@@ -65,6 +98,7 @@ class Rebuilder:
         self._read = field_reader(cls)
         self._build = model.build
         self._content = model.content
+        self._compares_states = model.has_code and model.knows_unset
         # `can_restore` is true for attrs classes and dataclasses, whose changes the receiver handles.
         restores = model.has_code and model.can_restore
         self.make: Callable[[dict[str, Any]], Any] = self._rebuild if restores else model.build
@@ -85,6 +119,13 @@ class Rebuilder:
             dumped: the JSON data of the *delegated* fields. rpcnet has no converter for their types, so it sends the
                 JSON data that pydantic writes for them.
         """
+        if (outcomes := KNOWN_OUTCOMES.get(None)) and (self.cls, id(value)) in outcomes:
+            _, error = outcomes[self.cls, id(value)]
+            if error is None:
+                return
+            # The callers add their steps to the path of a `Mismatch`, so each needs its own.
+            raise Mismatch(error.problem, error.path) if isinstance(error, Mismatch) else error
+
         model = self._model
         # A field with `init=False` is not sent if its value does not match its annotation, so `packed` may lack it.
         sent = content if len(content) == len(packed) else {name: content[name] for name in packed}
@@ -93,6 +134,36 @@ class Rebuilder:
         inputs = sent | dumped if dumped and model.has_code else sent
         # The class's code only gets copies, so it cannot change the caller's objects.
         rebuilt = self.make(self._copied(inputs, {}) if model.has_code else inputs)
+        if dumped or not self._has_same_state(value, rebuilt):
+            self._check_fields(content, sent, rebuilt, dumped)
+
+        # Attributes that are not sent must have the values that the receiver's object gets anyway.
+        if model.private is not None:
+            before = model.private(value)
+            after = model.private(rebuilt)
+            lost = self._changes(dict.fromkeys(after, MISSING) | before, after)
+            kind = "private" if model.knows_unset else "extra"  # a pydantic model, or else a pydantic dataclass
+            self._reject(lost, f"does not send {kind} attributes, and this one would be lost; make it a field")
+
+    def _has_same_state(self, value: Any, rebuilt: Any) -> bool:
+        """Return whether the code of a pydantic model has changed nothing; False if in doubt.
+
+        This is the usual case, and a single call of the native copier finds it.
+        """
+        if not self._compares_states or type(rebuilt) is not type(value):
+            return False
+        stored = value.__dict__
+        return (
+            len(stored) == len(self._model.fields)  # Further entries, such as cached properties, may hold anything.
+            and value.__pydantic_fields_set__ == rebuilt.__pydantic_fields_set__
+            and not (value.__pydantic_extra__ or rebuilt.__pydantic_extra__)
+            and self._difference(stored, rebuilt.__dict__) is None
+        )
+
+    def _check_fields(
+        self, content: dict[str, Any], sent: dict[str, Any], rebuilt: Any, dumped: dict[str, Any] | None
+    ) -> None:
+        """Raise ``Mismatch`` if a field of ``rebuilt`` differs from the one that is sent, unless it was corrected."""
         arrived = self._content(rebuilt)
 
         # Delegated fields have a comparison of their own. Afterwards, `sent` and `arrived` both get the JSON data for
@@ -104,7 +175,7 @@ class Rebuilder:
             arrived = arrived | dumped
 
         # Without code, the objects inside the fields are the same objects, so `!=` is enough to notice a change.
-        if model.has_code or sent != arrived:
+        if self._model.has_code or sent != arrived:
             added = {name: MISSING for name in arrived if name not in content}  # fields that validators have set
             changes = self._changes(added | sent, arrived)
             if changes:
@@ -114,14 +185,6 @@ class Rebuilder:
                 # example, decoding Base64 a second time may give empty bytes, which a third time leaves unchanged.
                 doubtful = {name: at for name, at in changes.items() if not self._is_correction(name, sent, arrived)}
                 self._reject(doubtful, _CHANGES)
-
-        # Attributes that are not sent must have the values that the receiver's object gets anyway.
-        if model.private is not None:
-            before = model.private(value)
-            after = model.private(rebuilt)
-            lost = self._changes(dict.fromkeys(after, MISSING) | before, after)
-            kind = "private" if model.knows_unset else "extra"  # a pydantic model, or else a pydantic dataclass
-            self._reject(lost, f"does not send {kind} attributes, and this one would be lost; make it a field")
 
     def coerced(self, name: str, content: dict[str, Any]) -> Any:
         """Return something to send for a field of a pydantic model whose value does not match its annotation.
@@ -184,6 +247,8 @@ class Rebuilder:
         originals: dict[int, Any] = {}
         sent = fields if IMMUTABLE.issuperset(map(type, fields.values())) else self._copied(fields, originals)
         instance = self._build(fields)
+        if sent is fields and _still_has(instance, fields):
+            return instance  # the usual case, which needs no further copies
         now = self._content(instance)
         changes = self._changes(sent, now)
         to_undo = self._repeated(changes, now) if changes else changes
@@ -237,6 +302,14 @@ class Rebuilder:
         """Raise ``Mismatch`` for the first of some changes, if there are any."""
         for name, path in changes.items():
             raise Mismatch(f"{self._name} {problem}", path if name == EXTRA_KEY else f".{name}{path}")
+
+
+def _still_has(instance: Any, fields: dict[str, Any]) -> bool:
+    """Return whether the attributes of an object are the very values from which it was created."""
+    for name, value in fields.items():  # noqa: SIM110 - a generator takes twice as long
+        if getattr(instance, name, MISSING) is not value:
+            return False
+    return True
 
 
 def _is_equal(first: Any, second: Any) -> bool:

@@ -21,6 +21,7 @@ So each direction has three code paths, which use these fields of ``Native``::
 The rules of this file:
 
 * The native codec gets each message first, except for declared errors. If it declines, the Python codec takes over.
+  It also takes over if an object fails the check of its validators, and then reports the error with its path.
 * A *bulky* value has so many elements that encoding it would block the event loop; see ``bulky.py``. Encoding stops
   early at such a value, and starts again with a second codec, which is made for threads. With ``may_block=False``, it
   raises ``Bulky`` instead, and the caller tries again in a thread.
@@ -50,6 +51,7 @@ from .cbor import CBOR_ERRORS, LARGE, MessageSizer, TooLarge, reason, size_advic
 from .custom import UnsupportedValue
 from .native import DECLINING, Native, decode_long
 from .omitted import with_omission
+from .rebuilding import KNOWN_OUTCOMES, Outcomes, passes_round_trips
 from .scalars import Conversion, Mismatch
 from .shared_parts import SHARED_BYTES, join_arguments, with_shared_parts
 from .typed_arrays import Parts
@@ -117,12 +119,32 @@ class ValueCodec(ABC):
             may_block: whether to encode a bulky value, which takes long. Otherwise it raises ``Bulky``.
             may_change: whether its arrays may be modified before it has been sent. They are copied then.
         """
-        body: bytes = self._native.writer.encode(value, may_block)
-        if body is not NotImplemented:
-            return body
+        written = self._native.writer.encode(value, may_block)
+        if type(written) is bytes:
+            return written
+        return self.complete(value, written, may_block=may_block, may_change=may_change)
 
-        # The Python codec takes over. It counts the values and bytes that it packs, to notice a bulky or oversized
-        # message early. The codecs of a method share these two counters, so they are reset for each message.
+    def complete(self, value: object, written: Any, *, may_block: bool, may_change: bool) -> bytes:
+        """Return the body for a value that the native codec has not finished alone.
+
+        ``written`` is ``NotImplemented``, or a pair of the body and the checks that its objects must still pass.
+        """
+        outcomes: Outcomes = {}
+        token = KNOWN_OUTCOMES.set(outcomes)
+        try:
+            if written is not NotImplemented:
+                body, checks = written
+                if passes_round_trips(checks):
+                    return cast(bytes, body)
+            return self._encode_in_python(value, may_block=may_block, may_change=may_change)
+        finally:
+            KNOWN_OUTCOMES.reset(token)
+            outcomes.clear()  # The traceback of an error refers to this dict, and the cycle would keep the value alive.
+
+    def _encode_in_python(self, value: object, *, may_block: bool, may_change: bool) -> bytes:
+        """Encode a value that the native codec has declined, or that has failed a check."""
+        # The Python codec counts the values and bytes that it packs, to notice a bulky or oversized message early. The
+        # codecs of a method share these two counters, so they are reset for each message.
         self._sizer.tally.count = self._sizer.encoded_bytes.count = 0
         zoned_before = latest_zoned()
         packed = value  # for `_encoding_error`, in case packing fails

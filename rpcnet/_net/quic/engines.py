@@ -55,7 +55,7 @@ from .link import EarlyLinkHandler, EndpointIdentity, LinkHandler, QuicLink
 
 _VARIABLE = "RPCNET_ENGINE"
 _MODULE = "rpcnet._net.quic._native"
-_VERSION = "0.5.1"
+_VERSION = "0.6.0"
 """The version of the native engine that rpcnet needs. Its last number counts additions, and may also be higher."""
 _NOT_BUILT = "was not built"
 _REASON = Path(__file__).with_name("_native_missing.txt")

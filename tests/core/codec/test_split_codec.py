@@ -106,7 +106,7 @@ def test_the_objects_inside_a_class_with_code_are_converted_natively(cls: Any) -
     pair, order = Pair(cls), order_of(cls)
     body = pair.encode(order)
     assert pair.decode(body) == order
-    assert pair.encodes_natively(order) or pair.packs_pieces(order) == len(cbor2.dumps(ITEMS))
+    assert pair.encodes_natively(order)
     assert pair.native.result._native.reader.decode(body)["items"].value == order.items
 
 
@@ -211,8 +211,8 @@ def test_size_is_limited_alike(count: int, more: int) -> None:
 
 @pytest.mark.parametrize("more", [0, 1])
 def test_pieces_count_towards_the_elements_of_a_bulky_value(more: int) -> None:
-    pair, half = Pair(tuple[Model, list[int], list[int]]), [0] * (BULKY_ELEMENTS // 2 - 1)
-    value = (order_of(), half, half + [0] * more)
+    pair, half = Pair(tuple[bytearray, list[int], list[int]]), [0] * (BULKY_ELEMENTS // 2)
+    value = (bytearray(), half, half + [0] * more)
     pair.compare("encode_result", value)
     if more:
         with pytest.raises(Bulky):
@@ -229,7 +229,8 @@ def test_a_message_that_is_too_large_is_not_copied_into_pieces() -> None:
 
 
 def test_a_long_message_without_arrays_is_one_string() -> None:
-    pair, value = Pair(tuple[Model, list[str], int], max_bytes=1 << 24), (order_of(), ["x" * LONG_MESSAGE], 2**70)
+    pair = Pair(tuple[Basket, list[str], int], max_bytes=1 << 24)
+    value = (Basket([]), ["x" * LONG_MESSAGE], 2**70)
     assert pair.packs_pieces(value) > LONG_MESSAGE
     assert type(pair.native.encode_result(value)) is bytes  # a request has a part that other calls can share
     assert pair.native.encode_result(value, may_change=False) == pair.python.encode_result(value)

@@ -2,33 +2,36 @@
 
 use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PySet, PyTuple};
+use pyo3::types::{PyDict, PyList, PySet, PyString, PyTuple};
 
 use super::{Decoder, Object};
-use crate::codec::plan::{Attributes, Class, Direct, Field, Missing, Model, Storage};
+use crate::codec::plan::{Attributes, Class, Direct, Field, Missing, Model, Storage, Validation};
 use crate::codec::wire::Item;
 use crate::codec::{Outcome, Stop, require};
 
 impl<'a, 'py> Decoder<'a, 'py> {
     pub(super) fn object(&mut self, class: &'a Class) -> Outcome<Object<'py>> {
-        require(!matches!(
-            class.storage,
-            Storage::Attributes(Attributes { build: None, .. })
-        ))?;
         let (length, start) = (self.map_length()?, self.fields.len());
-        let object = self.nested(|this| {
-            let others = length - this.read_fields(class, length)?;
-            match &class.storage {
-                Storage::Model(model) if others == 1 => {
-                    let unset = this.unset_fields(class, start)?;
-                    this.model(class, model, start, &unset)
-                }
-                _ if others > 0 => Err(Stop::Declined),
-                Storage::Model(model) => this.model(class, model, start, &[]),
-                Storage::Attributes(attributes) => this.construct(class, attributes, start),
-                Storage::Items => Ok(this.sent_fields(class, start)?.into_any()),
+        let object = match &class.storage {
+            Storage::Attributes(Attributes { build: None, .. }) | Storage::Model(Model { validation: None, .. }) => {
+                Err(Stop::Declined)
             }
-        });
+            Storage::Attributes(attributes) => self.nested(|this| {
+                require(this.read_fields(class, length)? == length)?;
+                this.construct(class, attributes, start)
+            }),
+            Storage::Items => self.nested(|this| {
+                let others = length - this.read_fields(class, length)?;
+                Ok(this.with_extra(class, start, others)?.into_any())
+            }),
+            Storage::Model(Model {
+                validation: Some(validation),
+                ..
+            }) => self.nested(|this| {
+                let others = length - this.read_fields(class, length)?;
+                this.model(class, validation, start, others)
+            }),
+        };
         self.fields.truncate(start);
         object
     }
@@ -51,7 +54,7 @@ impl<'a, 'py> Decoder<'a, 'py> {
 
     /// Reads the list of the fields that were sent although they were never set.
     fn unset_fields(&mut self, class: &'a Class, start: usize) -> Outcome<Vec<&'a Field>> {
-        require(self.input.item()? == Item::Text(self.limits.unset_key.as_bytes()))?;
+        self.input.item()?; // the key
         let length = self.array_length()?;
         self.nested(|this| {
             let mut unset = Vec::new();
@@ -73,6 +76,26 @@ impl<'a, 'py> Decoder<'a, 'py> {
             }
         }
         Ok(dict)
+    }
+
+    /// Returns the fields that were sent, after reading `count` further fields, which the class must not declare.
+    fn with_extra(&mut self, class: &'a Class, start: usize, count: usize) -> Outcome<Bound<'py, PyDict>> {
+        let fields = self.sent_fields(class, start)?;
+        if count == 0 {
+            return Ok(fields);
+        }
+        let node = &self.plan[class.extra.ok_or(Stop::Declined)?];
+        let extra = PyDict::new(self.py);
+        for _ in 0..count {
+            let Item::Text(name) = self.input.item()? else {
+                return Err(Stop::Declined);
+            };
+            require(!class.reserves(name, self.limits))?;
+            extra.set_item(PyString::from_bytes(self.py, name)?, self.value(node)?)?;
+        }
+        require(extra.len() == count)?;
+        fields.set_item(&self.limits.extra_key, extra)?;
+        Ok(fields)
     }
 
     /// Returns whether each field was sent, or has a default that all objects share.
@@ -101,11 +124,30 @@ impl<'a, 'py> Decoder<'a, 'py> {
         Ok(build.bind(py).call1((self.sent_fields(class, start)?,))?)
     }
 
-    fn model(&self, class: &Class, model: &Model, start: usize, unset: &[&Field]) -> Outcome<Object<'py>> {
+    /// Reads the `others` entries that follow the declared fields of a model, and creates it.
+    fn model(
+        &mut self,
+        class: &'a Class,
+        validation: &Validation,
+        start: usize,
+        others: usize,
+    ) -> Outcome<Object<'py>> {
         let py = self.py;
-        let object = match &model.direct {
+        let lists_unset = others > 0 && self.input.peek()? == Item::Text(self.limits.unset_key.as_bytes());
+        let (unset, extra_count) = if lists_unset {
+            (self.unset_fields(class, start)?, others - 1)
+        } else {
+            (Vec::new(), others)
+        };
+        if extra_count > 0 {
+            let content = self.with_extra(class, start, extra_count)?;
+            let names = PyList::new(py, unset.iter().map(|field| &field.name))?;
+            content.set_item(&self.limits.unset_key, names)?;
+            return Ok(validation.build.bind(py).call1((content,))?);
+        }
+        let object = match &validation.direct {
             Some(direct) if self.is_complete(class, start) => self.without_validation(class, direct, start)?,
-            _ => model.validate.bind(py).call1((self.sent_fields(class, start)?,))?,
+            _ => validation.validate.bind(py).call1((self.sent_fields(class, start)?,))?,
         };
         if !unset.is_empty() {
             let given = object.getattr(intern!(py, "__pydantic_fields_set__"))?;

@@ -2,7 +2,7 @@
 
 use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PySet};
+use pyo3::types::{PyDict, PyList, PySet, PyString};
 
 use super::Encoder;
 use crate::codec::plan::{Attributes, Class, Field, Model, Storage};
@@ -13,6 +13,15 @@ use crate::codec::{Outcome, Stop, is_one_of, require};
 pub struct Found<'a, 'py> {
     field: &'a Field,
     value: Bound<'py, PyAny>,
+}
+
+/// What a pydantic model sends after its declared fields.
+#[derive(Default)]
+struct Rest<'a, 'py> {
+    /// The fields that are sent although they were never set.
+    unset: Vec<&'a Field>,
+    /// A copy of the fields that the class does not declare, if there are any.
+    extra: Option<Bound<'py, PyDict>>,
 }
 
 impl<'a, 'py> Encoder<'a, 'py> {
@@ -34,7 +43,7 @@ impl<'a, 'py> Encoder<'a, 'py> {
                 self.fields.push(Found { field, value });
             }
         }
-        self.write_fields(start, &[])?;
+        self.write_object(class, object, start, &Rest::default())?;
         if let Some(check) = &attributes.check {
             check.bind(self.py).call1((object,))?;
         }
@@ -50,42 +59,102 @@ impl<'a, 'py> Encoder<'a, 'py> {
             }
         }
         require(self.fields.len() - start == dict.len())?;
-        self.write_fields(start, &[])
+        self.write_fields(class, start, &Rest::default())
     }
 
     fn model(&mut self, class: &'a Class, model: &Model, object: &Bound<'py, PyAny>) -> Outcome<()> {
         let py = self.py;
-        require(!object.getattr(intern!(py, "__pydantic_extra__"))?.is_truthy()?)?;
-        let stored = object.getattr(intern!(py, "__dict__"))?;
-        let stored = stored.cast_exact::<PyDict>()?;
+        let stored = match &model.content {
+            Some(content) => content.bind(py).call1((object,))?,
+            None => object.getattr(intern!(py, "__dict__"))?,
+        };
+        let start = self.fields.len();
+        let rest = self.find_fields(class, model, object, stored.cast_exact()?)?;
+        let Some(validation) = &model.validation else {
+            return self.write_object(class, object, start, &rest);
+        };
+        // Validation comes last. The values are then known to have the planned types, so none has code of its own.
+        if rest.extra.is_some() || model.content.is_some() {
+            self.write_fields(class, start, &rest)?;
+            self.lower_limits()?;
+            validation.check.bind(py).call1((object,))?;
+            Ok(())
+        } else if validation.direct.is_some() {
+            self.write_fields(class, start, &rest)
+        } else {
+            let sent = self.fields_as_dict(start)?;
+            self.write_fields(class, start, &rest)?;
+            let arrived = validation.validate.bind(py).call1((sent,))?;
+            require(arrived.getattr(intern!(py, "__dict__"))?.eq(stored)?)
+        }
+    }
+
+    /// Adds the declared fields that a model sends to `self.fields`, and returns what follows them.
+    fn find_fields(
+        &mut self,
+        class: &'a Class,
+        model: &Model,
+        object: &Bound<'py, PyAny>,
+        stored: &Bound<'py, PyDict>,
+    ) -> Outcome<Rest<'a, 'py>> {
+        let py = self.py;
         let given = object.getattr(intern!(py, "__pydantic_fields_set__"))?;
         let given = given.cast_exact::<PySet>()?;
-        let (start, mut unset) = (self.fields.len(), Vec::new());
+        let has_only_sent_fields = model.content.is_some();
+        let mut rest = Rest::default();
         for field in &class.fields {
             let name = field.name.bind(py);
             let Some(value) = stored.get_item(name)? else {
-                return Err(Stop::Declined);
+                require(has_only_sent_fields && field.may_be_absent)?;
+                continue;
             };
             if field.is_optional && !given.contains(name)? {
-                if field.may_be_absent && is_default(model, field, &value)? {
+                if !has_only_sent_fields && field.may_be_absent && is_default(model, field, &value)? {
                     continue;
                 }
-                unset.push(field);
+                rest.unset.push(field);
             }
             self.fields.push(Found { field, value });
         }
-        let sent = if model.direct.is_none() {
-            Some(self.fields_as_dict(start)?)
-        } else {
-            None
-        };
-        self.write_fields(start, &unset)?;
-        // This comes last: the values are known to have the planned types now, so that none has code of its own.
-        if let Some(sent) = sent {
-            let arrived = model.validate.bind(py).call1((sent,))?;
-            require(arrived.getattr(intern!(py, "__dict__"))?.eq(stored)?)?;
+        let extra = object.getattr(intern!(py, "__pydantic_extra__"))?;
+        if extra.is_truthy()? {
+            // The iterator of the original would panic if another thread changed its size.
+            rest.extra = Some(extra.cast_exact::<PyDict>()?.copy()?);
         }
-        Ok(())
+        Ok(rest)
+    }
+
+    /// Writes the fields of an object. If its class has code, Python must check the object afterwards.
+    #[inline]
+    fn write_object(
+        &mut self,
+        class: &'a Class,
+        object: &Bound<'py, PyAny>,
+        start: usize,
+        rest: &Rest<'a, 'py>,
+    ) -> Outcome<()> {
+        let Some(round_trip) = &class.round_trip else {
+            return self.write_fields(class, start, rest);
+        };
+        let py = self.py;
+        let content = self.fields_as_dict(start)?;
+        if let Some(extra) = &rest.extra {
+            content.set_item(&self.limits.extra_key, extra)?;
+        }
+        if !rest.unset.is_empty() {
+            let names = PyList::new(py, rest.unset.iter().map(|field| &field.name))?;
+            content.set_item(&self.limits.unset_key, names)?;
+        }
+        self.write_fields(class, start, rest)?;
+        let checks = self.checks.get_or_insert_with(|| PyList::empty(py));
+        checks.append((round_trip, object, content))?;
+        self.lower_limits()
+    }
+
+    /// Applies the limits for a value with objects that Python checks.
+    fn lower_limits(&mut self) -> Outcome<()> {
+        self.is_checked_in_python = true;
+        self.count(0)
     }
 
     fn fields_as_dict(&self, start: usize) -> Outcome<Bound<'py, PyDict>> {
@@ -96,10 +165,12 @@ impl<'a, 'py> Encoder<'a, 'py> {
         Ok(dict)
     }
 
-    /// Writes the fields that were found since `start`, and the names of those among them that were never set.
-    fn write_fields(&mut self, start: usize, unset: &[&Field]) -> Outcome<()> {
+    /// Writes the fields that were found since `start`, and what follows them.
+    fn write_fields(&mut self, class: &'a Class, start: usize, rest: &Rest<'a, 'py>) -> Outcome<()> {
         let end = self.fields.len();
-        self.nested(Item::Map(end - start + usize::from(!unset.is_empty())), |this| {
+        let extra_count = rest.extra.as_ref().map_or(0, |extra| extra.len());
+        let length = end - start + usize::from(!rest.unset.is_empty()) + extra_count;
+        self.nested(Item::Map(length), |this| {
             this.fields[start..].reverse();
             for _ in start..end {
                 let Some(Found { field, value }) = this.fields.pop() else {
@@ -108,13 +179,30 @@ impl<'a, 'py> Encoder<'a, 'py> {
                 this.output.raw(&field.key)?;
                 this.value(&this.plan[field.node], &value)?;
             }
-            if !unset.is_empty() {
+            if !rest.unset.is_empty() {
                 this.output.item(Item::Text(this.limits.unset_key.as_bytes()))?;
-                this.output.item(Item::Array(unset.len()))?;
-                unset.iter().try_for_each(|field| this.output.raw(&field.key))?;
+                this.output.item(Item::Array(rest.unset.len()))?;
+                rest.unset.iter().try_for_each(|field| this.output.raw(&field.key))?;
             }
-            Ok(())
+            match &rest.extra {
+                Some(extra) => this.write_extra(class, extra),
+                None => Ok(()),
+            }
         })
+    }
+
+    /// Writes the fields that a class does not declare. Their names must not be taken.
+    fn write_extra(&mut self, class: &'a Class, extra: &Bound<'py, PyDict>) -> Outcome<()> {
+        let node = &self.plan[class.extra.ok_or(Stop::Declined)?];
+        self.count(extra.len())?;
+        for (name, value) in extra {
+            let name = name.cast_exact::<PyString>()?.to_str()?;
+            require(!class.reserves(name.as_bytes(), self.limits))?;
+            self.output.item(Item::Text(name.as_bytes()))?;
+            self.value(node, &value)?;
+            self.count(0)?;
+        }
+        Ok(())
     }
 }
 
