@@ -203,7 +203,7 @@ test-pythons: $(VENV)/.installed-release ## Test the wheel and the source distri
 prepare:
 	@$(MAKE) --silent --jobs 2 $(ENGINE) $(VENV)/.installed
 
-$(ENGINE): hatch_build.py $(wildcard engine/Cargo.* engine/*.rs engine/src/*.rs engine/src/*/*.rs) | python
+$(ENGINE): hatch_build.py $(wildcard engine/Cargo.* engine/*.rs engine/src/*.rs engine/src/*/*.rs engine/src/*/*/*.rs) | python
 	@$(PYTHON) hatch_build.py
 
 python:

@@ -242,6 +242,8 @@ class _Models:
         """The name of the field for each alias that is a plain key."""
         self.has_code = bool(self._encoders) or self._is_lazy or runs_code(cls)
         """Whether building an object does more than pydantic's own validation."""
+        self._adapts_input = bool(self._encoders) or any(map(gets_input, class_parts(cls)))
+        """Whether the validator needs a dict of its own, because its values differ or the application may modify it."""
         decorators = cls.__pydantic_decorators__
         hooks = (cls.__pydantic_post_init__, cls.__pydantic_custom_init__)
         self._sees_unset = any((decorators.model_validators, decorators.root_validators, *hooks))
@@ -330,7 +332,7 @@ class _Models:
 
     def _validated(self, values: _Fields) -> Any:
         """Turn fields into input for the validator, and return the object that it creates."""
-        inputs: Any = _adapted(values, self._encoders) if self.has_code else values
+        inputs: Any = _adapted(values, self._encoders) if self._adapts_input else values
         if self._is_root:
             inputs = inputs["root"]
         instance = self._with_extra(inputs) if self._is_open and EXTRA_KEY in values else self._validate(inputs)

@@ -2,7 +2,7 @@
 
 The *native codec*, rpcnet's fast serializer in Rust, checks the types of fields while it reads them. If validation
 would do no more than that, the codec can skip it. If validation runs code of the application, the native codec must
-leave the class to Python. ``codec/planner.py`` asks :func:`validation_of` which case applies.
+leave that step to Python. ``codec/planner.py`` asks :func:`validation_of` which case applies.
 
 The answer comes from the library's own description of the class. For pydantic, that is the *core schema*, a tree of
 dicts that are called *parts*. For msgspec, it is the result of ``msgspec.inspect.type_info``.

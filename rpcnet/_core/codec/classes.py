@@ -316,7 +316,7 @@ def _unpacker(
         try:
             return make(fields)
         except Exception as error:  # noqa: BLE001 - code of the application
-            raise _refusal(cls, error) from None
+            raise refusal(cls, error) from None
 
     return unpack
 
@@ -352,7 +352,7 @@ def _guarded(cls: type, function: Callable[..., Any], *arguments: Any) -> Any:
     except Bulky, TooLarge:  # These come from the codec itself: the value needs a thread, or exceeds the limit.
         raise
     except Exception as error:  # noqa: BLE001 - code of the application
-        raise _refusal(cls, error) from None
+        raise refusal(cls, error) from None
 
 
 def _unset_names(value: Any, _: Any) -> list[str]:
@@ -362,7 +362,7 @@ def _unset_names(value: Any, _: Any) -> list[str]:
     return value
 
 
-def _refusal(cls: type, error: Exception) -> Mismatch:
+def refusal(cls: type, error: Exception) -> Mismatch:
     """Return the ``Mismatch`` for an error that the code of a class has raised."""
     if isinstance(error, Mismatch):
         return error

@@ -1,23 +1,25 @@
 """Lets the Python codec and the native codec share the work on one message.
 
 The native codec is written in Rust and is much faster. But it must not run code of the application, so it *declines*
-values that have such code; see ``planner.py``. Without this file, one validator would leave a whole message to the
-Python codec. Take this class::
+to create objects that have such code; see ``planner.py``. Without this file, one validator would leave a whole message
+to the Python codec. Take this class::
 
     @attrs.define
     class Order:
         customer: str = attrs.field(validator=is_known)
         lines: list[Line]  # thousands of plain objects
 
-Here, the Python codec converts the ``Order``, and hands ``lines`` to the native codec. Such a part, which the native
-codec can convert alone, is called a *piece*.
+Here, the native codec reads all fields of the ``Order``, and the Python codec only creates the object from them, which
+runs the validator. Some other values, such as buffers and registered types, need the Python codec in both directions. A
+part around or inside them that the native codec can convert alone is called a *piece*.
 
 The Python codec *packs* a value into plain lists, dicts and scalars (*packed data*), and *unpacks* such data. The
 library cbor2 converts packed data to bytes and back. The native codec follows a *plan*, which describes an annotation.
-In packed data, a wrapper takes the place of each piece::
+In packed data, a wrapper takes the place of each piece, and another holds the fields of an object::
 
-    sending      {"customer": "Ada", "lines": Encoded(b"...")}
-    receiving    {"customer": "Ada", "lines": Decoded([Line(...), ...])}
+    sending a tuple[bytearray, list[Line]]      [b"...", Encoded(b"...")]
+    receiving that tuple                        [b"...", Decoded([Line(...), ...])]
+    receiving an Order                          {_FIELDS: {"customer": "Ada", "lines": [Line(...), ...]}}
 
 The rules of this file:
 
@@ -27,7 +29,8 @@ The rules of this file:
   starts again, so no code runs twice.
 * When receiving, the native codec reads the whole message first, and finishes the pieces. If it declines, no code has
   run yet, and the Python codec reads the message itself.
-* Only a ``Decoded`` skips the checks of the Python codec. A peer cannot forge one, because CBOR has no such type.
+* Only these wrappers skip the checks of the Python codec. A peer cannot forge them, because CBOR has neither a
+  ``Decoded`` nor the key ``_FIELDS``.
 * The key of a dict is never a piece, because the Python codec must compare the keys as they are sent. A member of a
   union is not a piece either, unless it is sent with a *tag* (its name): the Python codec chooses the member by the
   type of the packed value.
@@ -37,25 +40,28 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 import msgspec
 
 from rpcnet._core.codec import plans
-from rpcnet._types.annotations import describe, fields_of
-from rpcnet._types.fields import UNSET_KEY
+from rpcnet._types.annotations import describe, extra_of, fields_of
+from rpcnet._types.fields import UNSET_KEY, Field
 from rpcnet._types.forms import Form
 from rpcnet._types.levels import Annotation
+from rpcnet._types.models import model_of
 from rpcnet._types.pydantic_kinds import is_root_model
 
 from .array_plans import read_packed
 from .bulky import BULKY_PART_BYTES
 from .cbor import Encoded
+from .classes import refusal
 from .conversion import Conversions
 from .copies import Copier
 from .planner import Planner, copying_plan, in_sent_order, union_plan
 from .plans import Plan
-from .scalars import Conversion, Pack, Unpack
+from .rebuilding import Rebuilder
+from .scalars import Conversion, Mismatch, Pack, Unpack
 
 PIECES_BYTES = BULKY_PART_BYTES
 """A message gets no more pieces once they take this many bytes.
@@ -66,6 +72,12 @@ _DECLINED_BYTES = PIECES_BYTES // 16
 """How much a declined piece counts towards ``PIECES_BYTES``, so that a message has at most 16 useless attempts."""
 _SCALARS = (Form.PLAIN, Form.LEAF, Form.ENUM, Form.LITERAL, Form.BUFFER)
 """These forms are not sent as pieces, because packing them takes less time than a call of the native codec."""
+
+_FIELDS = object()
+"""The only key of the dict in which the native codec passes on the fields of an object.
+
+The wrapper is a dict because a union chooses its member by the type of the packed value.
+"""
 
 
 class Decoded:
@@ -122,6 +134,8 @@ class SplitConversions(Conversions):
     def _make(self, described: Annotation) -> Conversion:
         """Create the usual conversion. If the values can be pieces, let its functions write and accept wrappers."""
         conversion = super()._make(described)
+        if described.form is Form.CLASS and not is_root_model(described.type):
+            conversion = msgspec.structs.replace(conversion, unpack=self._or_fields(described, conversion.unpack))
         plan = self._planner.without_constraints(described)
 
         # Sending. A scalar is not worth a piece. A union is left to its members, each of which comes here by itself.
@@ -141,6 +155,37 @@ class SplitConversions(Conversions):
             if _is_decoded(plan, self._planner)
             else conversion
         )
+
+    def _or_fields(self, described: Annotation, unpack: Unpack) -> Unpack:
+        """Return a function that creates an object from the fields that the native codec has read.
+
+        It runs the code of the class, after unpacking those fields that have code themselves.
+        """
+        cls = described.type
+        fields = fields_of(described)
+        make = Rebuilder(cls, model_of(cls, fields), self._copier).make
+        unfinished = [
+            (name, self.of(field.annotation).unpack)
+            for name, field in fields.items()
+            if _finished_plan(field.annotation, self._planner) is None
+        ]
+
+        def unpack_fields(value: Any, _: Any) -> Any:
+            if type(value) is not dict or _FIELDS not in value:
+                return unpack(value, None)
+            values = value[_FIELDS]
+            for name, unpack_field in unfinished:
+                if name in values:
+                    try:
+                        values[name] = unpack_field(values[name], None)
+                    except Mismatch as mismatch:
+                        raise mismatch.inside(f".{name}") from None
+            try:
+                return make(values)
+            except Exception as error:  # noqa: BLE001 - code of the application
+                raise refusal(cls, error) from None
+
+        return unpack_fields
 
     def _or_encoded(self, pack: Pack, plan: Plan) -> Pack:
         """Return a function that lets the native codec encode a value, and falls back to ``pack``."""
@@ -182,6 +227,12 @@ def _is_decoded(plan: Plan, planner: Planner) -> bool:
     return not all(isinstance(member, plans.Plain) for member in members) and not planner.cannot_decode(plan)
 
 
+def _finished_plan(annotation: Any, planner: Planner) -> Plan | None:
+    """Return the plan with which the native codec finishes a field alone; None if Python has to unpack the field."""
+    plan = planner.of(annotation)
+    return None if planner.cannot_decode(plan) else plan
+
+
 class SplitPlanner:
     """Creates the plans with which the native codec reads a message into packed data with pieces.
 
@@ -189,7 +240,7 @@ class SplitPlanner:
 
     * A piece has the usual plan from ``planner``, which finishes the value. The value is then wrapped in ``Decoded``.
     * Anything else has a plan from ``_packed``, which does the job of cbor2. It only accepts data for which cbor2 would
-      give the same result. For the ``Order`` above, it returns a dict, which the Python codec then unpacks.
+      give the same result. For the ``Order`` above, it returns the fields, which the Python codec then uses.
 
     Args:
         planner: plans the pieces.
@@ -255,12 +306,20 @@ class SplitPlanner:
         return union_plan(described, plan)
 
     def _class(self, described: Annotation) -> Plan:
-        """Return a plan that reads an object as a dict. Every field is optional, because the Python codec checks."""
+        """Return a plan that reads the fields of an object into a dict, and finishes those that need no code."""
         fields = fields_of(described)
-        planned = [_field(field.name, self.of(field.annotation)) for field in in_sent_order(fields)]
-        # Under UNSET_KEY, a pydantic model may list the names of its fields that were never set.
+        planned = [self._field(field) for field in in_sent_order(fields)]
+        if model_of(described.type, fields).knows_unset:
+            # Under UNSET_KEY, a pydantic model may list the names of its fields that were never set.
+            planned.append(_field(UNSET_KEY, _list(plans.Plain(str)), is_optional=True))
+        extra = extra_of(described)
+        extra_plan = None if extra is None else _finished_plan(extra, self._planner)
         # No class is listed, because this plan never sends. `Items` stores the fields in a dict instead of an object.
-        return plans.Class((), [*planned, _field(UNSET_KEY, _list(plans.Plain(str)))], plans.Items())
+        return plans.Checked(plans.Class((), planned, plans.Items(), extra_plan), lambda values: {_FIELDS: values})
+
+    def _field(self, field: Field) -> plans.Field:
+        plan = _finished_plan(field.annotation, self._planner) or self.of(field.annotation)
+        return _field(field.name, plan, is_optional=field.is_optional)
 
 
 def _root(described: Annotation) -> Any:
@@ -272,6 +331,7 @@ def _list(element: Plan) -> Plan:
     return plans.List(element, takes_list=True, takes_tuple=False)
 
 
-def _field(name: str, plan: Plan) -> plans.Field:
-    """Return the plan of a field that gets no default if the message lacks it, but is left out of the dict."""
-    return plans.Field(name, plan, default=None, is_optional=True, may_be_absent=True, if_missing="leave out")
+def _field(name: str, plan: Plan, *, is_optional: bool) -> plans.Field:
+    """Return the plan of a field. If the message lacks an optional field, it is left out of the dict."""
+    if_missing: Literal["leave out", "decline"] = "leave out" if is_optional else "decline"
+    return plans.Field(name, plan, None, is_optional, may_be_absent=is_optional, if_missing=if_missing)
