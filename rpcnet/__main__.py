@@ -12,7 +12,7 @@ from importlib.util import find_spec
 
 EXTRA = ("click", "rich")
 """Packages that commands need. They are checked first, since most commands would only fail halfway through."""
-SERVING = ("run", "agent", "gateway", "relay")
+SERVING = ("run", "agent", "gateway", "relay", "dashboard")
 """The commands that serve until a signal arrives."""
 
 

@@ -210,6 +210,11 @@ class ExitLimit:
             for number, handler in handlers.items():
                 signal.signal(number, handler)
 
+    @property
+    def has_started(self) -> bool:
+        """Whether the countdown has started, so that this process is about to end."""
+        return self._limit is not None
+
     def note_asyncio_loop(self) -> None:
         """Remember the asyncio loop in which the command runs, if there is one."""
         asyncio = sys.modules.get("asyncio")

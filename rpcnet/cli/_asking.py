@@ -21,7 +21,7 @@ The rules of this file:
 * A relay leads to a whole cluster and not to one node. So a relay in ``--node`` is treated as the only seed.
 * A command that changes a node, such as ``leave``, must not pick an arbitrary node. It uses the node that ``--node``
   names, or else the local node, even if there are seeds.
-* SIGINT and SIGTERM cancel the request, also at the node. A second signal ends the process immediately.
+* SIGINT, SIGTERM and SIGHUP cancel the request, also at the node. A second signal ends the process immediately.
 * The timeout counts from the start of the command. The remaining time is sent as the deadline of the call.
 """
 
@@ -207,9 +207,8 @@ class Question:
 
             async def listen() -> None:
                 nonlocal code
-                if signals is not None:
-                    code = 128 + await anext(signals)
-                    scope.cancel()
+                code = 128 + await anext(signals)
+                scope.cancel()
 
             async def notice_closed_pipe() -> None:
                 nonlocal code

@@ -1,8 +1,8 @@
 """Handles SIGHUP for ``rpcnet run``.
 
-If the application has worker processes, SIGHUP reloads them. Otherwise the signal keeps its usual meaning, and normally
-ends the process. Which case applies is only known once the application has been loaded, and a reload that is requested
-during the start must not kill the node. So there are three steps:
+If the application has worker processes, SIGHUP reloads them. Otherwise the signal stops the node, as it stops any
+other command (``stop_signals.py``). Which case applies is only known once the application has been loaded, and a reload
+that is requested during the start must not kill the node. So there are three steps:
 
 1. ``hold_hangup`` installs a handler that only remembers the signal. This file imports nothing heavy, so that this can
    happen as early as possible.
@@ -11,7 +11,7 @@ during the start must not kill the node. So there are three steps:
 3. Without them, ``release_hangup`` restores the previous handler, and raises a remembered signal again.
 
 A terminal that is closed also sends SIGHUP. That is not a request to reload: the node drains and ends, as after
-SIGTERM.
+SIGTERM. If SIGHUP was ignored when the process began, the node only stops writing to the terminal.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from rpcnet._processes.exit_limit import exit_limit
 from rpcnet._util.system.fork_signals import handle_except_in_forks
 from rpcnet._util.system.terminal import detach_closed_terminal
 
@@ -43,16 +44,22 @@ class _Hangup:
     def __call__(self, number: int, _: object) -> None:
         self.has_come = True
         if detach_closed_terminal():  # This is true if the signal comes from a terminal that was closed.
-            # The kernel and the shell each send a SIGHUP. The output is already detached when the second one arrives,
-            # so that signal would look like a request to reload.
-            self.reloads = ()
-            signal.raise_signal(signal.SIGTERM)
+            if self.usual is not signal.SIG_IGN:
+                self._stop()
             # Let the worker processes detach from the terminal too, so that a `print` in a running call does not fail.
             for pid in self.worker_pids():
                 with suppress(ProcessLookupError):
                     os.kill(pid, number)
+            return
         for reload in self.reloads:
             reload()
+
+    def _stop(self) -> None:
+        # The kernel and the shell each send a SIGHUP. The output is already detached when the second one arrives, so
+        # that signal would look like a request to reload.
+        self.reloads = ()
+        if not exit_limit.has_started:  # During a shutdown, SIGTERM would be a second signal, and cut the calls.
+            signal.raise_signal(signal.SIGTERM)
 
 
 def hold_hangup() -> None:
@@ -86,8 +93,8 @@ def reloading_on_hangup(
     before = signal.getsignal(signal.SIGHUP)
     # A process that the application forks must not reload the node. So it gets the handler that was in place before
     # `hold_hangup`.
-    handler_for_forks = before.usual if isinstance(before, _Hangup) else before
-    handle_except_in_forks(signal.SIGHUP, hangup, handler_for_forks)
+    hangup.usual = before.usual if isinstance(before, _Hangup) else before
+    handle_except_in_forks(signal.SIGHUP, hangup, hangup.usual)
     try:
         yield
     finally:

@@ -2,31 +2,26 @@
 
 The rules for signals:
 
-* SIGTERM and SIGINT both ask the command to end gracefully. A signal that was ignored when the process began stays
+* SIGTERM, SIGINT and SIGHUP ask the command to end gracefully. A signal that was ignored when the process began stays
   ignored, as usual for processes that were started with ``nohup`` or in the background.
-* Windows cannot send SIGTERM to another process. Ctrl-Break, which process managers send there, counts as SIGTERM.
 * A second signal ends the process in the signal handler itself. So it works even if the event loop is blocked, for
-  example by the RPC handler that delays the graceful shutdown.
+  example by the RPC handler that delays the graceful shutdown. ``stop_signals.py`` says what counts as a second signal.
 
 The helpers for background tasks raise an error without an exception group, so that commands can catch it normally.
 """
 
 from __future__ import annotations
 
-import os
 import signal
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext
-from types import FrameType
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from functools import partial
 from typing import Any
 
 import trio
 
-from rpcnet._processes.exit_limit import exit_limit, kill_children
-from rpcnet._util.system.fork_signals import handle_except_in_forks
-
-_ENDING = (signal.SIGTERM, signal.SIGINT)
+from rpcnet._processes.stop_signals import STOP_SIGNALS, stop_signals
 
 
 @contextmanager
@@ -40,7 +35,7 @@ def receive_signals(*numbers: int) -> Iterator[AsyncIterator[int]]:
 
 
 @contextmanager
-def ending_signals(drain_timeout: float = 0.0) -> Iterator[AsyncIterator[int] | None]:
+def ending_signals(drain_timeout: float = 0.0) -> Iterator[AsyncIterator[int]]:
     """Receive the first signal that asks this process to end. A second signal ends it with code 128 + its number.
 
     The first signal also starts the *exit limit*, a deadline after which the process ends even if it is stuck.
@@ -49,30 +44,12 @@ def ending_signals(drain_timeout: float = 0.0) -> Iterator[AsyncIterator[int] | 
         drain_timeout: the seconds that the command needs for running calls, which are added to the exit limit.
 
     Yields:
-        an iterator that yields the number of the first signal; None if all these signals are ignored.
+        an iterator that yields the number of the first signal.
     """
-    obeyed = [number for number in _ENDING if signal.getsignal(number) is not signal.SIG_IGN]
-    # If the application forks a process, that process must not inherit the signal handlers below.
-    handlers_for_forks = {signal.SIGTERM: signal.getsignal(signal.SIGTERM), signal.SIGINT: signal.default_int_handler}
-    receiver = receive_signals(*obeyed) if obeyed else nullcontext()
-    with receiver as signals, exit_limit.started_by(obeyed, drain_timeout):
-        # The line above has installed a handler for each signal. Wrap these handlers, so that they only get the first
-        # signal, and a second signal ends the process.
-        inner_handlers: dict[int, Any] = {number: signal.getsignal(number) for number in obeyed}
-        has_come = False
-
-        def on_signal(number: int, frame: FrameType | None) -> None:
-            nonlocal has_come
-            if has_come:  # pragma: no cover: ends the process before coverage is written
-                try:
-                    kill_children()
-                finally:
-                    os._exit(128 + number)
-            has_come = True
-            inner_handlers[number](number, frame)
-
-        for number in obeyed:
-            handle_except_in_forks(number, on_signal, handlers_for_forks[number])  # This installs `on_signal`.
+    obeyed = [number for number in STOP_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
+    sender, signals = trio.open_memory_channel[int](1)
+    call_soon: Callable[..., None] = trio.lowlevel.current_trio_token().run_sync_soon
+    with stop_signals(obeyed, drain_timeout, partial(call_soon, sender.send_nowait)):
         yield signals
 
 

@@ -88,7 +88,7 @@ async def serve(
     exits_on_new_address: bool = False,
     on_entered: Callable[[], None] | None = None,
 ) -> int:
-    """Serve until SIGTERM or SIGINT, then drain.
+    """Serve until SIGTERM, SIGINT or SIGHUP, then drain.
 
     Args:
         server: the server, not yet entered.
@@ -201,10 +201,8 @@ class _Serving(msgspec.Struct, eq=False):
             return 0
         return _LEFT_WITH_LOSS if self.was_told_to_leave else 1
 
-    async def listen(self, signals: AsyncIterator[int] | None) -> None:
-        """Wait for the first signal, and then request the stop. Return immediately if all signals are ignored."""
-        if signals is None:
-            return
+    async def listen(self, signals: AsyncIterator[int]) -> None:
+        """Wait for the first signal, and then request the stop."""
         self._signal = signal.Signals(await anext(signals))
         self._wait_for_services()
         self._stop_requested.set()

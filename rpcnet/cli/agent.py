@@ -22,8 +22,8 @@ def agent(options: NodeOptions, context: click.Context) -> None:
     --gossip-keys, no secret is used.
 
     On SIGTERM and SIGINT, the node leaves the cluster gracefully; the exit code is 0 after SIGTERM and 130 after
-    SIGINT. A second signal ends the process immediately. The process also ends, with code 0, when the node is removed
-    with 'rpcnet leave'.
+    SIGINT. A second signal, at least a second later, ends the process immediately. The process also ends, with code 0,
+    when the node is removed with 'rpcnet leave'.
     """
 
     async def run() -> int:

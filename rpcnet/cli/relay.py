@@ -122,7 +122,7 @@ def relay(options: _Options, context: click.Context) -> None:
 
 
 async def _serve(options: _Options) -> None:
-    """Run the relay, and its endpoint for metrics, until SIGTERM or SIGINT."""
+    """Run the relay, and its endpoint for metrics, until a signal arrives."""
     from rpcnet._assembly.relay import open_relay  # noqa: PLC0415 - an extra
     from rpcnet._net.http import HttpListener  # noqa: PLC0415
     from rpcnet._net.relay.server import RelayLimits  # noqa: PLC0415
@@ -140,7 +140,4 @@ async def _serve(options: _Options) -> None:
                 await stack.enter_async_context(in_background(partial(listener.serve, metrics_application(running))))
                 click.echo(f"metrics at {listener.url}metrics", err=True)
             click.echo(f"{url} relays to the cluster")
-            if signals is None:  # Both signals are ignored.
-                await trio.sleep_forever()
-            else:
-                await anext(signals)
+            await anext(signals)

@@ -40,6 +40,7 @@ import trio
 import rpcnet
 from rpcnet._net.variables import MIDDLEWARE_VARIABLES, ReadVariables
 from rpcnet._processes.exit_limit import exit_limit
+from rpcnet._processes.stop_signals import STOP_SIGNALS, unhandled_hangup
 from rpcnet._services.application import (
     ApplicationConfigError,
     Arguments,
@@ -52,6 +53,7 @@ from rpcnet._services.application import (
 )
 from rpcnet._util.hidden import Hidden
 from rpcnet._util.logs import configure_logs
+from rpcnet._util.system.terminal import detach_closed_terminal
 
 from ._arguments import ArgumentSource
 from ._hangup import release_hangup, reloading_on_hangup
@@ -126,7 +128,8 @@ def run(
 
     One line reports that the node is ready, with its name and address. SIGTERM and SIGINT drain it: new calls are
     refused, so that callers try other nodes, and running calls may finish within --drain-timeout. The exit code is 0
-    after SIGTERM, 1 if calls were cancelled, and 130 after SIGINT. A second signal ends the process immediately.
+    after SIGTERM, 1 if calls were cancelled, and 130 after SIGINT. A second signal, at least a second later, ends the
+    process immediately.
 
     With --workers, only worker processes import MODULE, and SIGHUP or 'rpcnet reload' replaces them one by one: a
     zero-downtime reload. The new ones get the [arguments] that the file of --config has then.
@@ -273,7 +276,7 @@ async def _serve_with_reloads(
     pools = getattr(getattr(server, "_assembly", None), "pools", ())
 
     # `rpcnet reload` calls `reload` in the event loop. SIGHUP arrives in a signal handler, which has to schedule it.
-    # Without pools, `reloads` is empty, and SIGHUP keeps its usual meaning.
+    # Without pools, `reloads` is empty, and SIGHUP stops the node.
     reload = partial(source.reload, pools, passes_arguments=has_workers)
     reloads = [partial(trio.lowlevel.current_trio_token().run_sync_soon, reload)] if pools else []
     if isinstance(server, rpcnet.Node):
@@ -365,7 +368,7 @@ async def _run_and_reload(arguments: Sequence[str]) -> int:
     except ModuleNotFoundError:
         raise rpcnet.ConfigError("--reload needs watchfiles: pip install watchfiles") from None
     supervisor = _Supervisor([sys.executable, "-m", "rpcnet", *arguments])
-    with receive_signals(signal.SIGINT, signal.SIGTERM) as signals:
+    with receive_signals(*STOP_SIGNALS, *unhandled_hangup()) as signals:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(supervisor.forward_signals, signals)
             nursery.start_soon(supervisor.watch_files, watchfiles.awatch(".", watch_filter=watchfiles.PythonFilter()))
@@ -381,7 +384,7 @@ class _Supervisor(msgspec.Struct, eq=False):
       child does not wait beyond its exit limit for a thread or a blocked event loop.
     * If a child ends on its own, for example because of a mistake in the code, it is restarted when a file has changed.
     * Every signal is forwarded to the child. As without ``--reload``, the first signal drains the child, and the second
-      ends it immediately.
+      ends it immediately. A hangup drains the child too, and never reloads its worker processes.
     * The child also drains if this process dies unexpectedly. For that, the child gets one end of a pipe with the
       hidden option ``--ends-with``, and notices when the other end is closed; see ``_end_with``.
 
@@ -408,9 +411,12 @@ class _Supervisor(msgspec.Struct, eq=False):
     async def forward_signals(self, signals: AsyncIterator[int]) -> None:
         """Forward signals to the child."""
         async for number in signals:
+            if number in STOP_SIGNALS or detach_closed_terminal():
+                self._send(number)  # After a hangup, the child sees for itself that the terminal is closed.
+            elif not self._end_requested.is_set():
+                self._send(signal.SIGTERM)  # The child might take this SIGHUP for a request to reload.
             self._is_over = True
             self._end_requested.set()
-            self._send(number)
 
     async def watch_files(self, changes: AsyncGenerator[Iterable[tuple[object, str]]]) -> None:
         """End the child when a file has changed. The child gets only one SIGTERM: a second would cut its calls."""

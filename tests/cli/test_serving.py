@@ -404,7 +404,6 @@ async def test_a_signal_that_was_ignored_stays_ignored() -> None:
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         with ending_signals() as signals:
-            assert signals is not None
             signal.raise_signal(signal.SIGINT)
             signal.raise_signal(signal.SIGTERM)
             assert await anext(signals) == signal.SIGTERM
@@ -412,11 +411,14 @@ async def test_a_signal_that_was_ignored_stays_ignored() -> None:
         signal.signal(signal.SIGINT, before)
 
 
-async def test_if_all_signals_are_ignored_none_is_awaited() -> None:
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGHUP")
+async def test_if_sigint_and_sigterm_are_ignored_a_hangup_still_arrives() -> None:
     before = [(number, signal.signal(number, signal.SIG_IGN)) for number in (signal.SIGINT, signal.SIGTERM)]
     try:
         with ending_signals() as signals:
-            assert signals is None
+            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+                signal.raise_signal(number)
+            assert await anext(signals) == signal.SIGHUP
     finally:
         for number, handler in before:
             signal.signal(number, handler)

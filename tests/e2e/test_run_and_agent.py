@@ -18,6 +18,7 @@ import trio
 from _peer import PATIENCE, config
 
 import rpcnet
+from rpcnet._processes.stop_signals import COPY_SECONDS
 
 APPLICATIONS = Path(__file__).parent.parent / "cli"
 SECRET = secrets.token_urlsafe(32)
@@ -210,6 +211,7 @@ async def test_a_second_signal_ends_the_process_immediately() -> None:
         await served.is_held()
         served.process.terminate()
         assert (await served.said_object())["event"] == "draining"
+        await trio.sleep(COPY_SECONDS)
         served.process.send_signal(signal.SIGINT)
         assert await served.process.wait() == 128 + signal.SIGINT
         nursery.cancel_scope.cancel()
@@ -224,9 +226,10 @@ async def test_a_second_signal_works_while_a_handler_blocks_the_loop() -> None:
     ):
         nursery.start_soon(node.stub(Door, node="door").block)
         await served.is_held()
-        served.process.send_signal(signal.SIGINT)
-        served.process.terminate()
-        assert await served.process.wait() in (128 + signal.SIGINT, 128 + signal.SIGTERM)
+        while served.process.returncode is None:  # The blocked node cannot report when it has seen the first signal.
+            served.process.terminate()
+            await trio.sleep(COPY_SECONDS / 4)
+        assert served.process.returncode == 128 + signal.SIGTERM
         nursery.cancel_scope.cancel()
 
 

@@ -17,6 +17,7 @@ import trio
 from _pools import PATIENCE, command, connected, is_running, needs_workers, until
 
 import rpcnet
+from rpcnet._processes.stop_signals import COPY_SECONDS
 
 pytestmark = [needs_workers, pytest.mark.slow]
 RUN = ("-m", "rpcnet", "run")
@@ -226,8 +227,9 @@ async def test_a_second_signal_ends_the_wait_for_a_checkpoint(tmp_path):
         await until(lambda: "ready:" in output())
         process.terminate()
         await until(lambda: WAITS in output())
+        await trio.sleep(COPY_SECONDS)
         process.terminate()
-        assert await process.wait() in (-signal.SIGTERM, 128 + signal.SIGTERM)
+        assert await process.wait() == 128 + signal.SIGTERM
 
 
 # Each of these takes 7 s, whereas the last limit is 6 s after the signal.
@@ -317,6 +319,7 @@ async def test_a_second_signal_kills_the_children(tmp_path):
         try:
             process.terminate()
             await until(lambda: "draining" in output())
+            await trio.sleep(COPY_SECONDS)
             process.terminate()
             assert (await process.wait(), len(children)) == (128 + signal.SIGTERM, 3)
             await until(lambda: not any(map(is_running, children)))
