@@ -19,6 +19,7 @@ from rpcnet._core.membership.message_codec import (
     encode_update,
 )
 from rpcnet._core.membership.messages import Accusation, Datagram, Head, Ping, Status, Update
+from rpcnet._core.membership.roster import Origin
 from rpcnet._core.membership.swim import Effect, Emit, OpenSync, SendDatagram, SwimMachine
 from rpcnet._core.signals import NewsAgeMeasured
 from rpcnet.config import GossipConfig
@@ -72,10 +73,22 @@ def machine(
 def tell(
     swim: SwimMachine, *records: MemberRecord, by: Sequence[Accusation] = (), now: float = 1.0, age: float = 0.0
 ) -> list[ClusterEvent]:
-    """Deliver updates, each in its own datagram, and omit the samples of dissemination time."""
+    """Deliver updates, each in its own datagram. As after a real failure, a verdict follows a long suspicion."""
     told: list[ClusterEvent] = []
     for item in records:
-        told += events(swim.handle_datagram(datagram(None, Update(item, tuple(by), age)), "x:1", now))
+        member = swim.roster.get(item.id)
+        if item.state is FAILED and member is not None and member.record.is_present:
+            swim.roster.apply(attrs.evolve(item, state=SUSPECT), Origin(now - 10.0))
+            member.status_at = now - 10.0
+        told += gossip(swim, item, by=by, now=now, age=age)
+    return told
+
+
+def gossip(
+    swim: SwimMachine, item: MemberRecord, *, by: Sequence[Accusation] = (), now: float = 1.0, age: float = 0.0
+) -> list[ClusterEvent]:
+    """Deliver one update, and omit the sample of dissemination time."""
+    told = events(swim.handle_datagram(datagram(None, Update(item, tuple(by), age)), "x:1", now))
     return [event for event in told if not isinstance(event, NewsAgeMeasured)]
 
 

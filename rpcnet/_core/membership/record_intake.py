@@ -20,7 +20,9 @@ These terms are used below:
 
 What is accepted:
 
-* Gossip about failures is accepted as it arrives. So is every departure, which the departing node itself has published.
+* A departure is accepted as it arrives, because the departing node itself has published it.
+* Another node's *verdict*, that a member has failed, is accepted once the member has had the time to refute it
+  (``held_verdicts.py``). Until then, the member is a suspect.
 * What an exchange reports about suspect or failed members may be outdated. It becomes a suspicion without accusers,
   which every node that hears of it checks by a probe (memberlist's rule).
 * News that an unlisted node is alive is accepted while the news is fresh. Otherwise the record is *verified*, by
@@ -48,6 +50,7 @@ from rpcnet.events import NodeState
 from .effects import Effect, Emit
 from .exchanges import MAX_AGE, ReceivedRecord, decode_bodies
 from .gossip import MUCH_NEWS, GossipQueue, RefreshQueue, dissemination_time
+from .held_verdicts import HeldVerdicts
 from .members import MemberRecord, Vitals, is_news, supersedes
 from .message_codec import encode_refresh, encode_update
 from .messages import Accusation, MessageError, Refresh
@@ -97,6 +100,8 @@ class RecordIntake:
         self._refreshes = refreshes
         self._store = store
         self._checks = checks
+        self.verdicts = HeldVerdicts(roster, config)
+        """The verdicts of other nodes that wait for a refutation."""
         self._own = own
         self._origins = origins
         self._config = config
@@ -106,6 +111,22 @@ class RecordIntake:
     def lease(self) -> float:
         """Seconds for which a refresh counts: three refresh intervals."""
         return _LEASE * self._own.refresh_interval
+
+    def receive_report(
+        self,
+        record: MemberRecord,
+        origin: Origin,
+        accusations: Sequence[Accusation],
+        *,
+        encoded: bytes = b"",
+        is_quiet: bool = False,
+    ) -> list[Effect]:
+        """Like :meth:`receive`, for a record from another node, whose verdict may be outdated."""
+        if record.state is not NodeState.FAILED or not self.verdicts.is_early(record, origin.at):
+            return self.receive(record, origin, accusations, encoded=encoded, is_quiet=is_quiet)
+        effects = self.receive(attrs.evolve(record, state=NodeState.SUSPECT), origin, (), is_quiet=is_quiet)
+        self.verdicts.hold(record.id, origin.at)
+        return effects
 
     # A record that may be about a node that is long gone must be verified first. But when hundreds of nodes start at
     # once on a busy machine, most news arrives late. So a new node verifies only a few gossiped records, and none in a
@@ -276,7 +297,7 @@ class RecordIntake:
             # A node that was alone passes nothing on, because all other nodes know these records already. Nor is it
             # worth gossiping a node that is gone for both sides, or a record in which only the vitals are newer.
             is_quiet = was_alone or is_gone_for_both or not is_newer or (is_spread and member is None)
-            record_effects = self.receive(record, origin, (), is_quiet=is_quiet)
+            record_effects = self.receive_report(record, origin, (), is_quiet=is_quiet)
             has_gap = has_gap or bool(record_effects and is_newer)
             effects += record_effects
         if was_alone and self._roster.peers():
@@ -314,7 +335,7 @@ def _as_reported(record: MemberRecord, member: Member) -> MemberRecord:
     The other node's table may be outdated. For example, it lists a member as failed because a partition has separated
     the two, while this node can reach that member. As a suspect, the member gets the chance to refute the report.
 
-    The failure is accepted as it is if the member is already accused here in the same incarnation, and has not refuted
+    The failure counts as a verdict if the member is already accused here in the same incarnation, and has not refuted
     that. A suspicion without accusers does not count: it may stem from the same outdated record, received a moment ago
     from another node beyond the partition.
     """

@@ -105,6 +105,8 @@ class Member(msgspec.Struct, eq=False):
     """When it was last known to be alive."""
     accusations: Mapping[str, Accusation] = _NOBODY
     """The accusations by accuser, for the current incarnation."""
+    status_at: float = -1.0e9
+    """When this node last learned of a new status. For a suspect, that is since when it is suspected here."""
     announced: bool = False
     """Whether :class:`NodeJoined` was emitted for it."""
     notified_at: float = -1.0e9
@@ -308,7 +310,7 @@ class Roster:
             # The node is new to this table.
             if 1 + len(self._members) >= self._max_members:
                 return None
-            member = Member(record, origin.alive_at)
+            member = Member(record, origin.alive_at, status_at=origin.at)
             self._insert(member, origin.at)
             if record.state is NodeState.ALIVE:  # A fast path: for this case, ``_transition`` only calls ``_arrival``.
                 return self._arrival(member, None, record.info(), origin) + _vitals_heard(None, record, origin)
@@ -328,6 +330,7 @@ class Roster:
             self._replace(member, new, origin.at)
             if _status(new) != _status(old):
                 member.accusations = _NOBODY
+                member.status_at = origin.at
                 member.heard_at = max(member.heard_at, origin.alive_at)
         # Accusations only count if they are about the current incarnation.
         is_accusable = new.state is NodeState.SUSPECT and _status(record) == _status(new)

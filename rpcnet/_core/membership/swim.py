@@ -38,7 +38,7 @@ An ack repeats the sequence number of its ping, and the range of that number tel
 
     below FIRST_RELAY_SEQ       its own probe
     from FIRST_RELAY_SEQ        as a *helper*: another node got no answer, and has asked this node to try (`PingReq`)
-    from FIRST_CHECK_SEQ        a *check*: a record was too old to be accepted from gossip, so its node is asked
+    from FIRST_CHECK_SEQ        a *check*: gossip about a node may be outdated, so that node itself is asked
 """
 
 from __future__ import annotations
@@ -59,6 +59,7 @@ from rpcnet._core.signals import (
     ProbeAnswered,
     ProbeDue,
     ProbeNacked,
+    ProbeRefused,
     SuspectHeard,
     Suspicion,
     Verdict,
@@ -101,7 +102,7 @@ from .record_intake import RecordIntake
 from .roster import Member, Origin, Origins, Roster
 from .strangers import is_same_cluster, without_stray_news
 from .sync_schedule import SyncSchedule
-from .unverified_records import UnverifiedRecords
+from .unverified_records import Check, UnverifiedRecords
 
 if TYPE_CHECKING:
     import random
@@ -324,7 +325,7 @@ class SwimMachine:
                 # An accuser has found this node's port closed.
                 effects.append(Emit(AddressRefused(at=now)))
             origin = self._origins(now, update.age)
-            caused = self._intake.receive(update.record, origin, update.accusations, encoded=update.encoded)
+            caused = self._intake.receive_report(update.record, origin, update.accusations, encoded=update.encoded)
             was_news = bool(caused)
             if was_news and not has_sample and update.record.id not in (sender_id, self.local.id):
                 has_sample = True
@@ -544,7 +545,16 @@ class SwimMachine:
 
     def refused(self, address: str, now: float) -> list[Effect]:
         """Handle a host's report that the port at ``address`` is closed."""
-        return [] if self.has_lost_name else self._responder.refused(address, now, cause=self._origins(now).cause)
+        if self.has_lost_name:
+            return []
+        origin = self._origins(now)
+        effects = self._responder.refused(address, now, cause=origin.cause)
+        events = [effect.event for effect in effects if isinstance(effect, Emit)]
+        for event in events:
+            verdict = self._intake.verdicts.about(event.node_id) if isinstance(event, ProbeRefused) else None
+            if verdict is not None:  # The closed port confirms another node's verdict.
+                effects += self._intake.receive(verdict, origin, ())
+        return effects
 
     def suspicion(self, suspicion: Suspicion, now: float) -> list[Effect]:
         """Accuse a member in this node's name, at the member's current incarnation, and notify the member."""
@@ -664,6 +674,7 @@ class SwimMachine:
             soonest = self._rounds.at
         reap_at = self.roster.next_reap(self._reap_after) if self.roster.has_gone else None
         ping_at = earlier(self._responder.next_timer(), self._checks.next_timer())
+        ping_at = earlier(ping_at, self._intake.verdicts.next_timer())
         return earlier(earlier(soonest, ping_at), earlier(self._store.next_timer(), reap_at))
 
     def on_timer(self, now: float) -> list[Effect]:
@@ -673,6 +684,8 @@ class SwimMachine:
         effects: list[Effect] = []
         if _is_due(self._responder.next_timer(), now):
             effects += self._responder.on_timer(now)
+        if _is_due(self._intake.verdicts.next_timer(), now):
+            effects += self._advance_verdicts(now)
         if now >= self._rounds.at:
             effects += self._gossip_round(now)
         if _is_due(self._checks.next_timer(), now):
@@ -694,6 +707,14 @@ class SwimMachine:
             effects += self._fetch(now)
         if _is_due(self.roster.next_reap(self._reap_after), now):
             effects += self._reap(now)
+        return effects
+
+    def _advance_verdicts(self, now: float) -> list[Effect]:
+        """Ping the members about which a verdict is held, and accept the verdicts that they have not refuted."""
+        suspects, failed = self._intake.verdicts.due(now)
+        effects = [self._responder.check(Check(record, FIRST_CHECK_SEQ, now), now) for record in suspects]
+        for record in failed:
+            effects += self._intake.receive(record, self._origins(now), ())
         return effects
 
     def _reap(self, now: float) -> list[Effect]:
