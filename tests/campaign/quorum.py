@@ -228,9 +228,40 @@ def power_cut(pool: Pool) -> None:
         pool.start(0, last)
 
 
+def restart(pool: Pool) -> None:
+    """While one node is stopped for a restart, the host of another vanishes or is cut off.
+
+    The other nodes see no difference. In a pool of three, a node that is cut off continues alone if it has the lowest
+    id, so the restarted node must not restore the quorum. Starting the lost name ends the halt.
+    """
+    rng = pool.rng
+    lost, restarting = rng.sample(pool.running, 2)
+    pool.stop(restarting)
+    while restarting in pool.running:
+        pool.run(0.5)
+    pool.run(rng.uniform(0, 4))
+    is_cut = rng.random() < 0.5
+    if is_cut:
+        pool.cut([lost])
+    else:
+        pool.end("crash", lost)
+    pool.run(rng.uniform(0, 30))
+    pool.start(0, restarting)
+    pool.start()
+    pool.run(60)
+    if is_cut:
+        pool.cut()
+    else:
+        pool.start(0, lost)
+
+
 HISTORIES = (partitions, losses, partitions, replacements, partitions)
 """Those that seeds choose from."""
-OPERATIONS: dict[Callable[[Pool], None], tuple[int, ...]] = {rollout: (3, 3, 4, 3, 5), power_cut: (5, 5, 4, 5, 7)}
+OPERATIONS: dict[Callable[[Pool], None], tuple[int, ...]] = {
+    rollout: (3, 3, 4, 3, 5),
+    power_cut: (5, 5, 4, 5, 7),
+    restart: (3, 3, 3, 4, 5),
+}
 """The other histories, with the sizes of their pools."""
 
 

@@ -116,8 +116,21 @@ def test_the_quorum_follows_a_pool_that_never_settles(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("history", quorum.OPERATIONS)
-def test_the_quorum_outlasts_a_rollout_and_returns_after_a_power_cut(history, seed: int) -> None:
+def test_the_quorum_outlasts_a_rollout_and_returns_after_a_power_cut_or_a_restart(history, seed: int) -> None:
     quorum.play(seed, history=history)
+
+
+@pytest.mark.medium
+def test_a_voter_that_has_left_and_returns_gives_no_quorum_to_the_side_that_has_lost_a_tie() -> None:
+    pool = quorum.Pool(0, 3)
+    lowest, staying, restarting = sorted(pool.running, key=lambda number: pool.world.hosts[number].id)
+    pool.end("leave", restarting)
+    pool.run(2)
+    pool.cut([lowest])
+    pool.run(15)
+    pool.start(0, restarting)
+    pool.run(60)
+    assert (pool.members(0), pool.writable()) == ([staying, restarting], [lowest])
 
 
 @pytest.mark.slow
