@@ -298,6 +298,31 @@ async def test_no_default_replaces_the_data_that_a_migration_has_forgotten(path,
     assert f"migrate {cause}" in caplog.text
 
 
+async def test_an_earlier_function_of_a_chain_cannot_forget_a_field_either(path, caplog):
+    def forgets(data):
+        return {"cents": data["price"] * 100}
+
+    def rounds(data):
+        return data | {"cents": round(data["cents"], -1)}
+
+    await write(path, version(price=3, points=5))
+    with pytest.raises(rpcnet.DataLoss):
+        await read(path, version(cents=0, points=0), migrate=[forgets, rounds])
+    assert "forgets has left out the field points" in caplog.text
+
+
+async def test_a_migration_may_drop_and_reorder_the_items_of_a_union(path):
+    cat, old_dog, dog = version("Cat", age=1), version("Dog", name="", tag=0), version("Dog", name="", age=0)
+
+    def dogs_first(data):
+        dogs = [["Dog", {"name": item[1]["name"]}] for item in data if item and item[0] == "Dog"]
+        return dogs + [item for item in data if item and item[0] == "Cat"]
+
+    async with served(path, list[cat | old_dog | None], lambda: [cat(), None, old_dog("a"), old_dog("b")]) as value:
+        await assign(value("k"))
+    assert await read(path, list[cat | dog], migrate=dogs_first) == [dog("a"), dog("b"), cat()]
+
+
 def returns_an_object(data):
     return CENTS()
 

@@ -29,7 +29,7 @@ from rpcnet._types.models import CYCLE
 from rpcnet._types.pydantic_kinds import is_pydantic_model
 from rpcnet.errors import DataLoss, Internal, ResourceExhausted
 
-from .migrated import mistakes
+from .migrated import left_out, mistakes
 from .round_trip import first_loss, with_all_fields_set
 from .schemas import Schemas
 
@@ -132,13 +132,17 @@ class RowCodec:
     def _migrated(self, row: Row, n_migrations: int) -> Copy:
         """Return the value that the last functions in ``migrate=`` make of a row."""
         encoded = row.value
+        inputs = []
         for migrate in self._migrations[-n_migrations:]:
-            before = encoded
-            data = migrate(self._read_plain(before))
-            encoded = self._write_migrated(data, migrate.__name__)
+            inputs.append((migrate.__name__, encoded))
+            encoded = self._write_migrated(migrate(self._read_plain(encoded)), migrate.__name__)
         value = self._codec.decode(encoded)
-        for mistake in mistakes(*map(self._read_plain, (before, encoded, self._encode(value)))):
-            raise TypeError(f"{migrate.__name__} {mistake}")
+        result, complete = self._read_plain(encoded), self._read_plain(self._encode(value))
+        check = mistakes
+        for name, before in reversed(inputs):
+            for mistake in check(self._read_plain(before), result, complete):
+                raise TypeError(f"{name} {mistake}")
+            check = left_out  # An earlier function was written for another class, whose fields are not known here.
         return Copy(value, self.schemas.number)
 
     def _write_migrated(self, data: Any, function: str) -> bytes:
