@@ -3,6 +3,7 @@
 import copy
 import functools
 import random
+import tracemalloc
 from dataclasses import dataclass, field
 
 import attrs
@@ -81,3 +82,15 @@ def test_children_that_refer_to_their_parent_end_the_comparison():
 
     with pytest.raises(RecursionError):
         round_trip.first_loss(Parent(), Parent())
+
+
+def test_a_list_that_all_objects_share_is_not_repeated_in_memory():
+    table = list(range(500))
+    written, read = ([Plain(table) for _ in range(500)] for _ in range(2))
+    tracemalloc.start()
+    try:
+        assert round_trip.first_loss(written, read) is None
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 1_000_000

@@ -62,14 +62,14 @@ def _are_plainly_equal(written: list[Any], read: list[Any]) -> bool:
     kind = kinds.pop()
     if kinds or set(map(type, read)) != {kind}:
         return False
+    if len(set(map(id, written))) < len(written):  # If they all share a list or a parent, each round would be larger.
+        return False
     if kind is list:
         has_same_lengths = list(map(len, written)) == list(map(len, read))
         return has_same_lengths and _are_plainly_equal(list(chain(*written)), list(chain(*read)))
     layout = layout_of(kind)
     if layout is None:
         return not issubclass(kind, Collection) and not any(map(_differ, written, read))
-    if len(set(map(id, written))) < len(written):  # If they all refer to their parent, each round would be larger.
-        return False
     try:
         columns = [_columns(objects, layout.slots) for objects in (written, read)]
     except AttributeError, KeyError:  # The objects do not all have the same attributes.
