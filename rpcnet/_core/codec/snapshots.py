@@ -20,7 +20,8 @@ The rules of this file:
 * The keys of dicts and the elements of sets are hashable, and count as immutable.
 * Some parts are shared with the original, because only code of the application could copy them: registered classes
   without a ``copy`` function. So is an object with a ``__del__``, whose finalizer would run twice, and a container with
-  attributes of its own, which the codec refuses.
+  attributes of its own, which the codec refuses. Inside a class of pydantic, a mapping is shared instead of becoming a
+  dict, because its serializer may need its class.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from rpcnet._types.custom_types import custom_type_of
 from rpcnet._types.frozen_dicts import FROZEN_CONTAINERS, elements_of, with_elements
 from rpcnet._types.levels import COLLECTIONS
 from rpcnet._types.models import is_model
-from rpcnet._types.pydantic_kinds import is_pydantic_model
+from rpcnet._types.pydantic_kinds import is_pydantic_dataclass, is_pydantic_model
 
 from .buffer_copies import shared_copy
 from .bulky import paced
@@ -133,7 +134,10 @@ class Snapshot:
         """The tuples and frozendicts that may contain mutable parts, and have no copy yet, by their ids."""
         self._containers: list[Any] = []
         """The copies of the containers that may contain mutable parts."""
+        self._is_in_pydantic = False
+        """Whether the parts that are being recorded are inside a class of pydantic. These parts come last."""
         level = [value]
+        in_pydantic: list[Any] = []
         room = max_parts
         while level:
             groups = _mutable_by_class(level)
@@ -142,7 +146,11 @@ class Snapshot:
                 cost = _cost_of(kind)
                 if room >= cost and (parts := self._new_parts(kind, found[: room // cost])):
                     room -= cost * len(parts)
-                    level += self._record(kind, parts)
+                    is_later = not self._is_in_pydantic and (is_pydantic_model(kind) or is_pydantic_dataclass(kind))
+                    (in_pydantic if is_later else level).extend(self._record(kind, parts))
+            if not level and not self._is_in_pydantic:
+                level = in_pydantic
+                self._is_in_pydantic = True
 
     def _new_parts(self, kind: Any, parts: list[Any]) -> list[Any]:
         """Return the parts that were not recorded yet. Repetitions may stay where they cause little work."""
@@ -190,6 +198,8 @@ class Snapshot:
         """Record objects of a subclass of a standard container, or mappings that are not dicts."""
         base = next((base for base in kind.__mro__ if base in CONTAINERS or base in FROZEN_CONTAINERS), None)
         if base is None:
+            if self._is_in_pydantic:
+                return ()
             try:
                 return self._record_containers(dict, containers, dict)
             except Exception:  # noqa: BLE001 - code of the application; the codec reports what is wrong

@@ -208,6 +208,17 @@ def test_a_mapping_that_is_not_a_dict_is_recorded_as_a_dict(make: Any) -> None:
     assert snapshot.copy() == {"key": [1]}
 
 
+def test_a_mapping_inside_a_pydantic_model_keeps_the_class_that_its_serializer_expects() -> None:
+    class Settings(pydantic.BaseModel, arbitrary_types_allowed=True):
+        layers: list[pydantic.InstanceOf[collections.ChainMap[str, int]]]
+
+    settings = Settings(layers=[collections.ChainMap({"a": 1}, {"a": 2})])
+    snapshot = Snapshot([settings, [[collections.ChainMap({"b": 1})]]])
+    settings.layers.clear()
+    clone, [[outside]] = snapshot.copy()
+    assert (clone.layers[0].maps, type(outside)) == ([{"a": 1}, {"a": 2}], dict)
+
+
 def test_containers_that_cannot_be_copied_are_left_to_the_codec() -> None:
     class Labelled(list[int]):
         pass
