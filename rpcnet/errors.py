@@ -310,6 +310,19 @@ class _Message:
         return repr(error) if is_field else text
 
 
+class _Unsent:
+    """Explains why an error lacks a parameter that its ``__init__`` stores. Python skips it if the value is there."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, error: Any, kind: type) -> Any:
+        raise AttributeError(
+            f"{kind.__name__}.{self._name} has no value. If a call has raised the error, the value could not be sent: "
+            f"annotate {self._name!r} in __init__ with the type of the value that it stores"
+        )
+
+
 @dataclass_transform(field_specifiers=(attrs.field,))
 class ApplicationError(StatusError):
     """The base class of errors that a service declares; subclasses are attrs classes, and callers catch the same class.
@@ -327,7 +340,8 @@ class ApplicationError(StatusError):
 
     A subclass may also define ``__init__``, like other exceptions: ``super().__init__(text)`` sets the message, and
     parameters that are stored in attributes of the same name are fields. Such a parameter needs an annotation, unless
-    its value is a plain scalar, or a list or dict of those. The caller's copy is made without running ``__init__``.
+    its value is a plain scalar, or a list or dict of those. If a value does not fit, the error arrives without it, and
+    reading the attribute raises ``AttributeError``. The caller's copy is made without running ``__init__``.
     """
 
     status: ClassVar[Status] = Status.FAILED_PRECONDITION
@@ -390,13 +404,16 @@ class ApplicationError(StatusError):
             raise ConfigError(f"{cls.__name__}.status = {status!r}: must be a Status other than OK")
         mutable_cls: Any = cls  # Type checkers allow no changes to a class.
         # The parameters that a custom __init__ stores become fields, so that they are sent to the caller.
-        for name, annotation in _stored_parameters(cls).items():
+        stored = _stored_parameters(cls)
+        for name, annotation in stored.items():
             mutable_cls.__annotations__ = {**own_annotations(cls), name: annotation}
             setattr(cls, name, attrs.field(init=False, default=None))
         has_own_repr = "__repr__" in vars(cls)
         # This changes the class in place. With `init=False`, attrs writes `__attrs_init__`, and leaves `__init__`
         # alone. Equality and pickling stay with the methods below.
         attrs.define(cls, slots=False, init=False, eq=False, auto_exc=False, getstate_setstate=False)
+        for name in stored:
+            setattr(cls, name, _Unsent(name))
         if not has_own_repr:
             mutable_cls.__repr__ = _without_large_fields(mutable_cls.__repr__)
         # The TypeError for wrong arguments should name the class, not `__attrs_init__`.
@@ -409,7 +426,8 @@ class ApplicationError(StatusError):
         """Compare class and fields, but not the path of the error."""
         if type(other) is not type(self):
             return NotImplemented
-        return all(getattr(self, field.name) == getattr(other, field.name) for field in _fields(type(self)) if field.eq)
+        names = (field.name for field in _fields(type(self)) if field.eq)
+        return all(getattr(self, name, attrs.NOTHING) == getattr(other, name, attrs.NOTHING) for name in names)
 
     def __hash__(self) -> int:
         """Hash only the class, because fields may be lists and may change."""

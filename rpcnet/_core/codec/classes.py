@@ -15,6 +15,8 @@ The rules of this file:
   Only a class that forbids unknown fields refuses them.
 * A field is left out if its value is its default, and does not match its annotation. That is how a *sentinel* arrives,
   as in ``title: str | None = UNCHANGED``.
+* If the ``__init__`` of an error has stored a value that does not match its annotation, the error is still sent, so
+  that callers can catch it. ``_UNSENT_KEY`` lists such fields, and the receiver's object lacks these attributes.
 * A pydantic model remembers which fields were set. If it sends fields that were never set, it lists their names under
   one more key, ``UNSET_KEY``, so that the receiver can mark them as unset again.
 * An *open* class accepts *extra* fields, which it does not declare. They are sent after the declared fields, and the
@@ -81,6 +83,8 @@ def class_conversion(
         unpack = _unpacker(cls, members, extra, model, rebuilder.make)
     if forbids_unknown_fields(cls):
         unpack = _strict_unpacker(cls, fields, unpack)
+    if essential := frozenset(name for name, field in fields.items() if field.must_arrive):
+        pack, unpack = _with_unsent_fields(essential, pack, unpack)
     if is_row_class(cls):
         pack = _row_packer(cls, fields, pack)
     if is_root_model(cls):  # A pydantic RootModel is sent as the value of its only field, `root`.
@@ -88,6 +92,8 @@ def class_conversion(
     return Conversion(frozenset(), pack, unpack)
 
 
+_UNSENT_KEY = "$rpcnet.unsent"
+"""A key beside the fields of an error, and in the ``__dict__`` of a received one. It lists the fields left out."""
 _Members = list[tuple[Field, Conversion]]
 """The fields of a class, each with its conversion."""
 _Finish = Callable[[Any, dict[str, Any], dict[str, Any]], None]
@@ -191,15 +197,35 @@ def _packer(
 def _pack_derived(field: Field, value: Any, pack: Pack, packed: dict[str, Any]) -> None:
     """Add a field that the constructor does not take to ``packed``.
 
-    A value that does not match its annotation is left out if the receiver gets it anyway: because its class computes
-    the field, or because the value is the default.
+    A value that does not match its annotation is left out. The receiver is told so, unless it gets the value anyway:
+    because its class computes the field, or because the value is the default.
     """
     try:
         packed[field.name] = pack(value)
-    except Mismatch as mismatch:
+    except Mismatch:
         if field.must_arrive and value is not field.default:
-            mismatch.problem += f"; annotate {field.name!r} with the type of the value that __init__ stores"
-            raise mismatch.inside(f".{field.name}") from None
+            packed.setdefault(_UNSENT_KEY, []).append(field.name)
+
+
+def _with_unsent_fields(names: frozenset[str], pack: Pack, unpack: Unpack) -> tuple[Pack, Unpack]:
+    """Wrap the conversion of an error, so that no default takes the place of those of ``names`` that were not sent."""
+
+    def pack_error(error: Any) -> Any:
+        packed = pack(error)
+        for name in vars(error).get(_UNSENT_KEY, ()):  # A handler passes on an error that it has received.
+            if name not in vars(error):
+                packed.setdefault(_UNSENT_KEY, []).append(name)
+        return packed
+
+    def unpack_error(packed: Any, _: Any) -> Any:
+        error: Any = unpack(packed, None)
+        if type(listed := packed.get(_UNSENT_KEY)) is list:
+            vars(error)[_UNSENT_KEY] = unsent = [name for name in sorted(names) if name in listed]
+            for name in unsent:
+                vars(error).pop(name, None)
+        return error
+
+    return pack_error, unpack_error
 
 
 def _flattened(packed: dict[str, Any]) -> dict[str, Any]:

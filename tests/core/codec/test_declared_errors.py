@@ -399,10 +399,24 @@ def test_all_parameters_that_an_init_stores_arrive() -> None:
 
 
 @pytest.mark.parametrize("name", ["code", "amount"])
-def test_a_stored_parameter_that_cannot_be_sent_is_an_error(name: str) -> None:
+def test_an_error_arrives_without_a_stored_parameter_that_cannot_be_sent(name: str) -> None:
     wrong: Any = {name: Decimal(1)}
-    with pytest.raises(TypeError, match=rf"Rejected.{name}: expected .*, got Decimal.*; annotate '{name}' with"):
-        codec_that_raises(Rejected).encode_error(Rejected({}, {}, **wrong))
+    error: Any = Rejected({}, {7: "b"}, **wrong)
+    for _ in range(2):  # The second time, a handler passes it on.
+        error = arrived(error, codec_that_raises(Rejected))
+        assert (type(error), error.lines) == (Rejected, {7: "b"})
+        assert pickle.loads(pickle.dumps(error)) == error
+        with pytest.raises(AttributeError, match=rf"Rejected.{name} has no value.* annotate '{name}' in __init__"):
+            getattr(error, name)
+    setattr(error, name, 5)
+    assert getattr(arrived(error, codec_that_raises(Rejected)), name) == 5
+
+
+@pytest.mark.parametrize("listed", [7, "amount", [["amount"], "args", "__dict__"]])
+def test_a_peer_can_only_list_fields_as_unsent(listed: object) -> None:
+    body = cbor2.dumps({"amount": 3, "$rpcnet.unsent": listed})
+    read: Any = codec_that_raises(Rejected).decode_application_error("Rejected", body, "text")
+    assert (read.amount, read.args) == (3, ("text",))
 
 
 def test_an_unsendable_parameter_beside_declared_fields_is_rejected_with_the_remedy() -> None:
