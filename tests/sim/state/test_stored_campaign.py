@@ -115,7 +115,7 @@ class Load:
         for item, recording in self.unanswered_appends.items():
             if item not in self.seen_items:
                 recording.discard()
-        self.history.check(model, initial=None)
+        self.history.check(model, initial=None, max_steps=20_000_000)
         assert set(self.totals) == {BALANCE * len(ACCOUNTS)}
 
 
