@@ -310,6 +310,10 @@ class _Message:
         return repr(error) if is_field else text
 
 
+class _UnsentField(ConfigError, AttributeError):
+    """A mistake in the declaration of an error. As an ``AttributeError``, it lets ``repr`` and ``hasattr`` work."""
+
+
 class _Unsent:
     """Explains why an error lacks a parameter that its ``__init__`` stores. Python skips it if the value is there."""
 
@@ -317,7 +321,7 @@ class _Unsent:
         self._name = name
 
     def __get__(self, error: Any, kind: type) -> Any:
-        raise AttributeError(
+        raise _UnsentField(
             f"{kind.__name__}.{self._name} has no value. If a call has raised the error, the value could not be sent: "
             f"annotate {self._name!r} in __init__ with the type of the value that it stores"
         )
