@@ -310,10 +310,6 @@ class _Message:
         return repr(error) if is_field else text
 
 
-class _UnsentField(ConfigError, AttributeError):
-    """A mistake in the declaration of an error. As an ``AttributeError``, it lets ``repr`` and ``hasattr`` work."""
-
-
 class _Unsent:
     """Explains why an error lacks a parameter that its ``__init__`` stores. Python skips it if the value is there."""
 
@@ -550,6 +546,10 @@ def error_for_status(
 
 class ConfigError(RpcNetError, ValueError):
     """A setting, an address or a selector is invalid; the message names field, value and rule. Nothing changed."""
+
+
+class _UnsentField(ConfigError, AttributeError):
+    """A mistake in the declaration of an error. As an ``AttributeError``, it lets ``repr`` and ``hasattr`` work."""
 
 
 class SecurityError(RpcNetError):
