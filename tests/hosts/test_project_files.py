@@ -176,27 +176,28 @@ def test_without_a_mirror_each_wrong_file_gets_one_warning_and_values_get_none(r
 
 
 @slow
-def test_a_write_at_the_exit_of_a_worker_is_reported_even_if_it_is_the_only_one(run):
+def test_what_a_worker_writes_at_its_exit_comes_back(run):
     run("""
         def append_at_exit():
             import atexit
             atexit.register((file := open("data/in", "a")).close)
             file.write("late")
 
+        def save_in_thread():
+            import threading
+            save = lambda: (threading.main_thread().join(), Path("data/saved").write_text("late"))
+            threading.Thread(target=save).start()
+
         with ClusterExecutor(1, hosts=[far("m1")], mirror=["data"]) as pool:
             pool.submit(append_at_exit).result()
-            assert "'data/in' was still written" in error_of(pool.shutdown)
+            pool.submit(save_in_thread).result()
+        assert (Path("data/in").read_text(), Path("data/saved").read_text()) == ("inputlate", "late")
     """)
 
 
 @slow
 def test_what_a_mirror_cannot_cover_is_explained(run):
     program = """
-        def write_at_exit():
-            import atexit
-            atexit.register((file := open("data/buffered", "w")).close)
-            file.write("late")
-
         os.mkdir("more")
         with ClusterExecutor(1, hosts=[far("m1")], mirror=["data", "more"]) as pool:
             assert "pathlib.Path" in error_of(pool.submit(lambda: open(f"{OUTSIDE}/laptop/my project/data/in")).result)
@@ -208,8 +209,6 @@ def test_what_a_mirror_cannot_cover_is_explained(run):
             (OUTSIDE / "busy-script").touch()
             assert late.result() == ("late", ["new"])
             pool.submit(os.system, "echo 1 > unlisted")
-            pool.submit(write_at_exit)
-            assert "'data/buffered' was still written" in error_of(pool.shutdown)
     """
     said = run(program)
     assert "my project/unlisted'; add their paths to mirror=" in said

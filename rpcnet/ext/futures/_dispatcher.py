@@ -51,7 +51,6 @@ import heapq
 import logging
 import math
 import os
-import socket
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -78,7 +77,8 @@ from rpcnet.ext.sync._calls import UnaryCall
 from rpcnet.ext.sync._clients import Method
 from rpcnet.ext.sync._jobs import NEVER, BridgedTask, Job, Mailbox
 
-from ._errors import Failure, WorkerLost, summary_of, timeout_error
+from ._errors import Failure, WorkerLost, cause_of, machine_of, summary_of, timeout_error
+from ._exit import WorkersExit
 from ._groups import POLL_INTERVAL, FirstRun, Group, Outcome, Task, changed_inputs
 from ._journal import Remains
 from ._pickles import Pickle, pack, unpack
@@ -146,6 +146,9 @@ class Options(NamedTuple):
 class Dispatcher:
     """Runs groups of tasks on the workers of a client from ``start_workers``, and closes the client at the end."""
 
+    _are_calls_short = False
+    """Whether the chunk of the latest reply has run for less than ``_SHORT_CALL``."""
+
     def __init__(self, cluster: ClusterClient, options: Options, files: ProjectFiles, roster: Roster) -> None:
         self.uses_files = options.uses_files
         """Whether long buffers reach the workers as files in memory; see ``_files.py``."""
@@ -190,10 +193,9 @@ class Dispatcher:
         self._kept_functions = Kept[int]()
         """With ``keep_globals``: the sizes of the functions that some worker has kept, by their digests."""
         self._farm = Farm(self._count_workers)
-        self._are_calls_short = False
-        """Whether the chunk of the latest reply has run for less than ``_SHORT_CALL``."""
         self._is_closing = False
         """Set by ``close`` and ``_break``. New tasks are refused, and the thread ends when no task is left."""
+        self._exit = WorkersExit()
         self._over = threading.Event()
         """Set when the thread has ended the workers."""
         self._thread = threading.Thread(target=Context().run, args=(self._run,), name="rpcnet executor", daemon=True)
@@ -252,7 +254,7 @@ class Dispatcher:
 
     def note_failure(self, group: Group, summary: str, node: str = "local", count: int = 1) -> None:
         """Count failed tasks, and record them for a warning in case the script never reads their results."""
-        self._unread.add(group.failures, _machine(node), summary, count)
+        self._unread.add(group.failures, machine_of(node), summary, count)
         self._count(failed=count)
 
     def _count(self, *, finished: int = 0, failed: int = 0) -> None:
@@ -298,6 +300,7 @@ class Dispatcher:
             if self._is_closing or self.broken is not None:
                 self.check_open()
             if not group.is_cancelled:
+                self._exit.is_interrupted = False
                 # New tasks have the highest positions, so appending them keeps the list a heap. With a mirror,
                 # `submitted` requests the transfer of the script's files, and sets the `submitted_at` of the tasks.
                 group.waiting += self._files.submitted(group, tasks)
@@ -323,6 +326,7 @@ class Dispatcher:
             for group in chosen:
                 group.is_cancelled = True
             if groups is None:
+                self._exit.is_interrupted |= kills
                 # No task is left that needs the mirror's current transfer to the hosts, so interrupt that transfer now.
                 # Later tasks need transfers again, so the dispatcher's thread lifts the stop when it reads its mailbox.
                 self._files.stop_sending(is_stopped=True)
@@ -361,7 +365,7 @@ class Dispatcher:
                 pass
         except KeyboardInterrupt:
             self._files.is_shutdown_awaited = False
-            if not (self._calls or self._held or self._queue):  # No task is left, so the wait was for the mirror.
+            if not (self._calls or self._held or self._queue):  # No task is left, so the wait may be for the mirror.
                 self._files.abandon()
             self.cancel(kills=True)
             raise
@@ -389,8 +393,9 @@ class Dispatcher:
                 self.remembered.clear()
                 self._unread.report()
                 self._farm.close()
-                with closing(self._cluster):
-                    self._files.close()
+                # The mirror closes after the workers have exited, so it fetches what they have written at their exit.
+                with closing(self._cluster), closing(self._files):
+                    self._exit.wait(self._cluster)
             finally:
                 self._over.set()
 
@@ -549,7 +554,7 @@ class Dispatcher:
             chunk = chunk._replace(tasks=[task.for_sending(in_files=self.uses_files) for task in tasks])
             job = self._call(chunk)
         except RpcNetError as error:
-            group.finish(self._lose(group, tasks, *_cause_of(error)))
+            group.finish(self._lose(group, tasks, *cause_of(error)))
             return
         except OSError as error:  # the file of a memmap cannot be read
             self.note_failure(group, summary_of(error), count=len(tasks))
@@ -705,7 +710,7 @@ class Dispatcher:
             return {}, []
 
         # The exception becomes the outcome of the task, unless the task gets a second run.
-        error = partial(failure.error, results[-1], _machine(node.name))
+        error = partial(failure.error, results[-1], machine_of(node.name))
         outcomes = self._record_outcomes(chunk, node.name, [*results[:-1], error], reply.files)
         # With `needs_cross_check`, there is only a warning about the host if a second run succeeds on another host.
         self._hosts.note_failure(node.name, failure.summary, needs_cross_check=may_be_fault_of_host)
@@ -765,7 +770,7 @@ class Dispatcher:
     def _after_loss(self, chunk: _Chunk, error: RpcNetError) -> _OutcomesAndRest:
         """Handle a call that has ended with an error of rpcnet, so that nothing is known about its tasks."""
         group, tasks, *_ = chunk
-        host, cause = _cause_of(error)
+        host, cause = cause_of(error)
         hosts = self._roster.hosts
         never_ran = isinstance(error, NoWorkers) or (isinstance(error, StatusError) and error.never_ran)
         if never_ran and (self._hosts.are_all_away() or self._roster.hosts is not chunk.hosts):
@@ -796,7 +801,7 @@ class Dispatcher:
         not_started = tasks[end:]
         if remains.hung_at is not None and len(suspects) == 1:
             # The task that has timed out is known, so only that task fails.
-            error = partial(timeout_error, self._options.task_timeout, _machine(host), remains.hung_at)
+            error = partial(timeout_error, self._options.task_timeout, machine_of(host), remains.hung_at)
             summary = summary_of(error())
             self._hosts.note_failure(host, summary)
             self.note_failure(group, summary, host)
@@ -810,7 +815,7 @@ class Dispatcher:
         self, group: Group, tasks: list[Task], host: str | None, cause: str, *, is_crash: bool = False
     ) -> dict[int, Outcome]:
         """Count tasks as failed, and return ``WorkerLost`` as the outcome of each."""
-        text = cause if host is None else f"on {_machine(host)}: {cause}"
+        text = cause if host is None else f"on {machine_of(host)}: {cause}"
         if is_crash and len(tasks) > 1:
             text += (
                 f"; all {len(tasks)} tasks of its chunk fail, and another of them may be the cause. "
@@ -865,8 +870,8 @@ class Dispatcher:
         """Break the executor, because no host can run its initializer. ``pickled`` is the initializer's exception."""
 
         def error() -> BaseException:
-            broken = BrokenExecutor(f"the initializer has failed on {_machine(node)}: {failure.summary}")
-            broken.__cause__ = failure.error(pickled, _machine(node))
+            broken = BrokenExecutor(f"the initializer has failed on {machine_of(node)}: {failure.summary}")
+            broken.__cause__ = failure.error(pickled, machine_of(node))
             return broken
 
         logging.getLogger("concurrent.futures").critical("the initializer has failed:\n%s", failure.traceback)
@@ -975,17 +980,3 @@ class Dispatcher:
                 return dict(errors)
         host = None if parcel.remote is None else parcel.remote.host
         return errors | self._lose(group, tasks, host, "the host was cut off before the files of the task came back")
-
-
-def _machine(node: str) -> str:
-    """Return the name of a node's machine, for messages."""
-    return socket.gethostname() if node == "local" else node
-
-
-def _cause_of(error: RpcNetError) -> tuple[str | None, str]:
-    """Return the host on which a call was lost, if any, and why."""
-    if isinstance(error, StatusError) and error.hops:
-        return error.hops[0].node, error.message
-    if isinstance(error, NoWorkers):
-        return None, "no host is left, and none has come back in time"
-    return None, str(error)

@@ -14,11 +14,14 @@ from __future__ import annotations
 import linecache
 import os
 import re
+import socket
 import traceback
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
+
+from rpcnet.errors import NoWorkers, RpcNetError, StatusError
 
 from ._pickles import Pickle
 from ._script.picklers import ResultPickler
@@ -174,3 +177,17 @@ def _rebuild(cls: type, base: Any, args: tuple[object, ...], state: dict[str, ob
     base.__init__(error, *args)
     vars(error).update(state)
     return error
+
+
+def machine_of(node: str) -> str:
+    """Return the name of a node's machine, for messages."""
+    return socket.gethostname() if node == "local" else node
+
+
+def cause_of(error: RpcNetError) -> tuple[str | None, str]:
+    """Return the host on which a call was lost, if any, and why."""
+    if isinstance(error, StatusError) and error.hops:
+        return error.hops[0].node, error.message
+    if isinstance(error, NoWorkers):
+        return None, "no host is left, and none has come back in time"
+    return None, str(error)

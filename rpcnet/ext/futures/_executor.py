@@ -25,7 +25,8 @@ from concurrent.futures import Executor, Future
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from rpcnet._assembly.local_pool import LocalPool, check_may_start
+from rpcnet._assembly.local_pool import check_may_start
+from rpcnet._hosts.executor_pool import ExecutorPool
 from rpcnet._hosts.host import Host
 from rpcnet._hosts.project import Project
 from rpcnet._hosts.roster import Roster
@@ -96,7 +97,7 @@ class ClusterExecutor(Executor):
         initargs: the arguments of the initializer.
         max_tasks_per_child: the number of tasks after which a process is replaced. A chunk of tasks counts as one task,
             so ``map`` then sends each task by itself, unless it has a ``chunksize``. The new process only gets a task
-            when the old process has exited, or was killed after 10 s.
+            when the old process has exited.
         idempotent: whether a task may run again if its process is lost. Otherwise it fails with :class:`WorkerLost`.
             If this is true, a task that raises ``OSError`` or ``ImportError`` also runs once more, on another host.
         keep_globals: whether a worker loads each function once, and keeps it with its globals, including what tasks
@@ -186,7 +187,7 @@ class ClusterExecutor(Executor):
     ) -> ClusterClient:
         """Start the worker processes, on this machine or on ``hosts``, and return the client that calls them."""
         check_may_start()
-        pool = LocalPool(
+        pool = ExecutorPool(
             (Tasks,),
             workers=workers or variables.workers or "auto",
             arguments={"grant": grant},
@@ -369,8 +370,8 @@ class ClusterExecutor(Executor):
         """Refuse further tasks, and end the workers after the last one.
 
         Args:
-            wait: whether to wait until the workers have ended. Otherwise the program waits for that when it ends.
-                A call by the garbage collector, as through a ``__del__``, never waits.
+            wait: whether to wait until the workers have ended, and with them the threads of their tasks. Otherwise the
+                program waits for that when it ends. A call by the garbage collector, as in a ``__del__``, never waits.
             cancel_futures: whether to cancel the tasks that have not been sent.
 
         Raises:

@@ -51,6 +51,7 @@ from rpcnet._util.hidden import Hidden
 
 from ._children import refusals, refuse_definitions_that_children_lack
 from ._errors import LOCAL_MANAGERS, OF_A_HOST, READ_ONLY, Failure, failure_of, is_from_manager_proxy
+from ._exit import prepare_exit
 from ._journal import Journal
 from ._modules.adopting import Adopter
 from ._nested import keep_joblib_in_threads, leave_shared_memory_to_script
@@ -199,6 +200,7 @@ class Tasks:
     def _initialize(self, chunk: _RunningChunk) -> None:
         """Run the initializer if this is the first chunk, and set the context variables that it has set."""
         if self._initialized_variables is None:
+            prepare_exit()
             before = copy_context()
             chunk.stage = Stage.LOADING_INITIALIZER
             initializer = with_complete_classes(Initializer, self._grant.initializer.reveal(), self._adopter)

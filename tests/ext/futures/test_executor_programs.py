@@ -295,3 +295,59 @@ def test_without_cloudpickle_the_import_names_the_extra(tmp_path):
     with script(tmp_path, "import sys; sys.modules['cloudpickle'] = None; import rpcnet.ext.futures") as process:
         _, errors = process.communicate(timeout=LIMIT)
     assert errors.endswith("needs the package cloudpickle, which the extra 'futures' installs\n")
+
+
+LATE_OUTPUTS = """
+import atexit, multiprocessing, threading, time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from rpcnet.ext.futures import ClusterExecutor
+
+def save(name, seconds=0.1):
+    time.sleep(seconds)
+    Path(f"{name}.out").touch()
+
+def work(number):
+    multiprocessing.get_context("fork").Process(target=save, args=[f"process{number}"]).start()
+    threading.Thread(target=save, args=[f"thread{number}", SECONDS]).start()
+    ThreadPoolExecutor(1).submit(save, f"pool{number}")
+    atexit.register(Path(f"handler{number}.out").touch)
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
+
+SECONDS = %s
+with ClusterExecutor(1, %s) as pool:
+    list(pool.map(work, range(2)))
+print(len(list(Path().glob("*.out"))))
+"""
+
+
+@pytest.mark.parametrize("options", ["", pytest.param("hosts=['localhost']", marks=pytest.mark.slow)])
+def test_the_shutdown_waits_for_what_tasks_have_left_running(tmp_path, options):
+    assert output_of(tmp_path, LATE_OUTPUTS % (0.7, options))[0] == ["8"]
+
+
+ENDLESS_THREAD = """
+import threading
+from rpcnet.ext.futures import ClusterExecutor
+
+def work():
+    from rpcnet.ext.futures import _exit
+    _exit._NOTICE_AFTER = 0
+    threading.Thread(target=threading.Event().wait, name="heartbeat").start()
+    return __import__("os").getpid()
+
+with ClusterExecutor(1, %s) as pool:
+    print(pool.submit(work).result())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ["", "hosts=['localhost']"])
+def test_an_endless_thread_is_named_and_ctrl_c_ends_the_wait_for_it(tmp_path, options):
+    with script(tmp_path, ENDLESS_THREAD % options) as process:
+        worker = int(process.stdout.readline())
+        assert "waits for threads of its tasks: heartbeat." in process.stderr.readline()
+        assert is_alive(worker)
+        process.send_signal(signal.SIGINT)
+        assert "KeyboardInterrupt" in process.communicate(timeout=LIMIT)[1]
+    assert not is_alive(worker)
