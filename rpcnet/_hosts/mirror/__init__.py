@@ -40,5 +40,6 @@ The terms:
 sides, ``feed.py`` finds changes and ``tree.py`` reads and writes. ``messages.py`` and ``transfer.py`` are the protocol.
 ``births.py`` and ``in_place.py`` hold back scratch files, and ``appends.py`` sends only the end of a log.
 ``symlinks.py`` keeps the links of hosts within the mirror, and ``databases.py`` helps to copy an open database.
+``renamed.py`` delivers a renamed directory whole.
 The modules that a keeper imports (``agent.py``) load no other part of rpcnet, which would delay the start of a host.
 """

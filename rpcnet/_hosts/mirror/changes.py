@@ -443,7 +443,13 @@ class Changes:
         # copies of deleted scratch files, because such a file may be a checkpoint whose successor is held back.
         is_partial = bool(activity.running) and len(origins) > len(versions) + len(deleted)
         awaited = [name for name in {*self._left_open, *self._databases} if name in origins]
-        return Report(activity, versions, deleted, self._failed, self._open, scratch, is_partial, awaited)
+        renamed = self._renamed_directories()
+        return Report(activity, versions, deleted, self._failed, self._open, scratch, is_partial, awaited, renamed)
+
+    def _renamed_directories(self) -> list[str]:
+        directories = [name for name, version in self._versions.items() if version.stamp.is_directory]
+        with self._replica.tree() as tree:
+            return [name for name in directories if tree.is_renamed(name)]
 
     def hash(self, tree: Tree, names: Iterable[str]) -> dict[str, str]:
         """Return the digests of reported files. A file that has changed since the report is left out."""

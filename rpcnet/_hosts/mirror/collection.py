@@ -40,6 +40,7 @@ The rules of this file:
   change again, so any step may fail.
 * The drafts of a host get their names only when all have arrived, and in the order in which they were written.
   Otherwise a *marker*, a file such as ``_SUCCESS`` that announces other files, could appear without its data.
+* A directory that a task has renamed appears whole or not at all, in the turn of its last file (``renamed.py``).
 * Deletions come last, because if a host is lost before the output of a task is back, the retry needs the input. Only
   what is in the way is removed first, as when a file takes the name of a directory.
 * Each version that is replaced or removed goes to the ledger. Any chunk that is running on the host may have made the
@@ -72,6 +73,7 @@ from .link import RECORD_BYTES, LinkClosed
 from .messages import Fetch, Look, Report, Version, write_request
 from .progress import Progress
 from .remote import Remote, for_each
+from .renamed import assemble, members_of
 from .stamps import DIRECTORY, NEVER, OTHER, UNREAD, Stamp, let_a_tick_pass
 from .transfer import Arrival
 from .tree import Attributes, Old, Tree
@@ -130,6 +132,8 @@ class _Visit:
         """What happens to each change in this pass, by name. A change that must wait has no entry."""
         self.drafts: dict[str, Draft] = {}
         """The files that have arrived, and wait for their names."""
+        self.published: set[str] = set()
+        """The names that have appeared together with a renamed directory."""
         self.disputed: set[str] = set()
         """The names with a conflict that is left until no task runs."""
         self.open_here: set[str] = set()
@@ -479,11 +483,63 @@ class Collection:
                 remote.read_answer()
             others = set(to_write).difference(files)  # directories, links, and files that only get a new time or mode
             # A file that is kept aside is in neither list, because `_receive` has already written it.
-            for name in sorted([*others, *visit.drafts], key=visit.order_of_writing):
-                try:
-                    self._place(visit, tree, name)
-                except OSError as error:
-                    visit.failed[name] = failure_of(error)
+            self._place_all(visit, tree, {*others, *visit.drafts})
+
+    def _place_all(self, visit: _Visit, tree: Tree, names: set[str]) -> None:
+        """Carry out the actions for all directories, links and files that have arrived, in the order of writing."""
+        fetched = [name for name in names if visit.actions[name] is Action.FETCH] if visit.report.renamed else []
+        new = {name: visit.versions[name] for name in fetched if self._ours[name].digest is None}
+        renamed = members_of(visit.report.renamed, new)
+        # A link has no time, so the turn of a directory is that of its last file, or else its own turn.
+        turns: dict[str, str] = {}
+        for top, members in renamed.items():
+            files = [name for name in members if new[name].stamp.is_file]
+            turns[max(files, key=visit.order_of_writing, default=top)] = top
+        # A file that has merely changed meanwhile belongs to a running task, and must not hold up the other results.
+        missing = [name for name, failure in visit.failed.items() if failure.cause is not Cause.CHANGED]
+        incomplete = {directory: visit.failed[name] for name in missing for directory in parents_of(name)}
+        for name in sorted(names.difference(*renamed.values()).union(turns), key=visit.order_of_writing):
+            if name not in turns:
+                self._try_to_place(visit, tree, name)
+            elif turns[name] in incomplete:
+                failure = incomplete[turns[name]]
+                text = f"another file of its directory is missing: {failure.text}"
+                visit.failed |= dict.fromkeys(renamed[turns[name]], failure._replace(text=text))
+            else:
+                self._place_renamed(visit, tree, renamed[turns[name]])
+
+    def _try_to_place(self, visit: _Visit, tree: Tree, name: str) -> None:
+        try:
+            self._place(visit, tree, name)
+        except OSError as error:
+            visit.failed[name] = failure_of(error)
+
+    def _place_renamed(self, visit: _Visit, tree: Tree, members: list[str]) -> None:
+        """Let a renamed directory appear with all its members, or let them all fail. The directory is the first."""
+        top = members[0]
+        with contextlib.ExitStack() as stack:
+            for name in members:
+                stack.enter_context(self._ledger.arriving(name))  # See `_place`.
+            try:
+                self._publish_whole(visit, tree, stack.enter_context(tree.draft_beside(top)), members)
+            except OSError as error:
+                failure = failure_of(error)
+                if failure.cause is not Cause.CHANGED:
+                    visit.failed |= dict.fromkeys(members, failure)
+                    return
+                # The script or another host has just created the same directory, so the members join it one by one.
+            for name in sorted(members, key=visit.order_of_writing):
+                self._try_to_place(visit, tree, name)
+
+    def _publish_whole(self, visit: _Visit, tree: Tree, directory: Draft, members: list[str]) -> None:
+        """Assemble a renamed directory in its draft, and give that draft its name."""
+        versions = {name: visit.versions[name] for name in members}
+        assemble(directory, versions, visit.drafts)
+        links = {name: version.stamp.target for name, version in versions.items() if version.stamp.is_link}
+        # Checking links needs a scan of the mirror, which a directory without links is spared.
+        with self._ledger.symlinks.adding(tree, links, visit.is_in_environment) if links else contextlib.nullcontext():
+            tree.publish_directory(directory, members[0])
+        visit.published.update(members)
 
     def _receive(self, visit: _Visit, tree: Tree, name: str, arrival: Arrival, cleanup: contextlib.ExitStack) -> None:
         """Put the next file of a host aside, or into a draft."""
@@ -525,9 +581,9 @@ class Collection:
         stamp = visit.versions[name].stamp
         if visit.actions[name] is Action.KEEP:
             self._keep(visit, tree, name, None)
-        elif stamp.is_link:
+        elif stamp.is_link and name not in visit.published:
             # Together with other links, the new link could lead out of the mirror. `adding` raises in that case.
-            with self._ledger.symlinks.adding(tree, name, stamp.target, visit.is_in_environment):
+            with self._ledger.symlinks.adding(tree, {name: stamp.target}, visit.is_in_environment):
                 self._take(visit, tree, name)
         elif stamp.is_file and self._ours[name].digest is None:
             # Another thread sends the script's new files to the hosts. It must not take this file for one of those
@@ -560,6 +616,8 @@ class Collection:
         held = None
         if action is Action.TOUCH:
             stamp = _touch(tree, name, version, ours.stamp)
+        elif name in visit.published and not version.stamp.is_directory:  # A directory may still need its exact mode.
+            stamp = version.stamp if draft is None else tree.stamp_of_published(draft, name)
         elif ours.digest is None:  # The name is free.
             stamp = _write(tree, name, version, draft, None)
         else:

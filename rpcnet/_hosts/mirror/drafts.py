@@ -8,6 +8,8 @@ their directories, so a draft stays out of sight where it can:
   another file. Each nameless draft needs a descriptor while it waits for the rest of its transfer, so their number is
   limited.
 * Any other draft has a temporary name among the project's files.
+
+A draft can also be a directory with other drafts in it, which then all get their names through one rename.
 """
 
 from __future__ import annotations
@@ -17,7 +19,9 @@ import functools
 import itertools
 import os
 import re
+import shutil
 import socket
+import stat
 import sys
 import threading
 import zlib
@@ -40,7 +44,7 @@ _serials = itertools.count(int.from_bytes(os.urandom(5)))
 
 
 class Draft:
-    """One file or link. Leaving its block removes it, unless it has got its name.
+    """One file, link or directory. Leaving its block removes it, unless it has got its name.
 
     Args:
         directory: the path of the directory for its temporary name.
@@ -71,7 +75,7 @@ class Draft:
         if self._has_temporary_name:
             self._has_temporary_name = False
             with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-                os.unlink(self._temporary)
+                _remove(self._temporary)
 
     def open(self, mode: int) -> int:
         """Create a file, and return a descriptor that the caller closes before the file gets its name."""
@@ -110,6 +114,24 @@ class Draft:
         os.symlink(target, self._temporary)
         self._has_temporary_name = True
 
+    def make_directory(self, mode: int) -> str:
+        """Make this draft an empty directory, and return the path at which the caller can fill it."""
+        os.mkdir(self._temporary, mode)
+        self._has_temporary_name = True
+        return self._temporary
+
+    def move_to(self, path: str) -> None:
+        """Move this file to a path in the draft of a directory. It stays a draft, which can still get another name."""
+        if self._has_temporary_name:
+            os.rename(self._temporary, path)
+            self._has_temporary_name = False
+        else:
+            # Without a directory descriptor, `os.link` may ignore `follow_symlinks`. An absolute path does not use it.
+            os.link(f"{_DESCRIPTORS}/{self._nameless}", path, dst_dir_fd=self._nameless, follow_symlinks=True)
+        self.close()  # The name keeps the file alive from now on.
+        self._temporary = path
+        self._has_temporary_name = True
+
     def take_free_name(self, parent: int, last: str) -> None:
         """Atomically give this draft the file name ``last``, in the directory with the descriptor ``parent``.
 
@@ -144,4 +166,12 @@ def remove_if_abandoned(last: str, parent: int) -> None:
             try:
                 os.kill(int(match[2]), 0)  # only checks that the process exists
             except ProcessLookupError:
-                os.unlink(last, dir_fd=parent)
+                _remove(last, parent)
+
+
+def _remove(path: str, parent: int | None = None) -> None:
+    """Remove a draft of any kind."""
+    if stat.S_ISDIR(os.lstat(path, dir_fd=parent).st_mode):
+        shutil.rmtree(path, dir_fd=parent)
+    else:
+        os.unlink(path, dir_fd=parent)

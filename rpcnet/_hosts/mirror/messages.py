@@ -123,6 +123,8 @@ class Report(NamedTuple):
 
     These are the files that finished chunks have left open, and the databases that such chunks have written.
     """
+    renamed: Sequence[str] = ()
+    """The new directories among ``versions`` that have got their names through a rename; see ``renamed.py``."""
 
 
 class ListUsed(NamedTuple):

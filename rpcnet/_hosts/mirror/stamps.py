@@ -127,6 +127,13 @@ def let_a_tick_pass(stamps: Iterable[Stamp | None]) -> None:
         time.sleep(max(ticks))
 
 
+def let_rename_show(directory: str) -> None:
+    """If a path is a directory, wait until renaming it gives it a change time that is later than its modification."""
+    status = os.lstat(directory)
+    if stat.S_ISDIR(status.st_mode) and status.st_ctime_ns <= status.st_mtime_ns:
+        time.sleep(_tick(status.st_ctime_ns))
+
+
 def _tick(changed: int) -> float:
     """Return the seconds of one tick, guessed from how round a file's change time is."""
     if changed % _SECOND:

@@ -40,17 +40,19 @@ class Symlinks:
         """For each name: the links whose routes pass through it."""
 
     @contextlib.contextmanager
-    def adding(self, tree: Tree, name: str, target: str, is_in_environment: Callable[[str], bool]) -> Iterator[None]:
-        """Check a new link, and let the block write it. Raise ``OSError`` if any link would then leave the mirror.
+    def adding(self, tree: Tree, new: Mapping[str, str], is_in_environment: Callable[[str], bool]) -> Iterator[None]:
+        """Check new links, and let the block write them. Raise ``OSError`` if any link would then leave the mirror.
 
-        ``is_in_environment`` returns whether a path is in a virtual environment, which is never mirrored.
+        ``new`` has their targets by name. ``is_in_environment`` returns whether a path is in a virtual environment,
+        which is never mirrored.
         """
         project = self._project
         with self._lock:
             self._scan_once(tree)
-            # Check the new link, and each link whose route it would change.
-            for link in (name, *self._passing.get(name, ())):
-                for path in self._trace(link, {name: target}):
+            # Check the new links, and each link whose route they would change.
+            rerouted = [link for name in new for link in self._passing.get(name, ())]
+            for link in (*new, *rerouted):
+                for path in self._trace(link, new):
                     is_excluded = project.excludes(path, is_directory=os.path.isdir(path))
                     if is_excluded or not project.carries_link(link, path) or is_in_environment(path):
                         text = f"with it, {project.shown(link)} would lead to a name that is not mirrored"

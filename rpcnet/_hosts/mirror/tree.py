@@ -290,6 +290,17 @@ class Tree:
         parent, last = self._parent(name)
         return os.lstat(last, dir_fd=parent).st_mode & 0o777
 
+    def is_renamed(self, directory: str) -> bool:
+        """Return whether a directory may have been renamed since its last entry was added.
+
+        A rename advances the change time of a directory, but not its modification time. So does ``chmod``.
+        """
+        with contextlib.suppress(OSError):
+            parent, last = self._parent(directory)
+            status = os.lstat(last, dir_fd=parent)
+            return status.st_ctime_ns > status.st_mtime_ns
+        return False
+
     def is_being_written(self, name: str) -> bool:
         """Return whether a process has a file open for writing. Each ``Tree`` lists the open files only once."""
         return self.path_of(name) in self._open_for_writing
@@ -432,12 +443,24 @@ class Tree:
 
     def publish(self, draft: Draft, name: str, old: Old | None) -> Stamp:
         """Give a filled draft its name, and return its stamp."""
-        parent, last = self._parent(name, creates=True)
+        self._parent(name, creates=True)
         self._give_name(draft, name, old)
+        return self.stamp_of_published(draft, name)
+
+    def publish_directory(self, draft: Draft, name: str) -> None:
+        """Give the draft of a directory a name that must be free."""
+        parent, last = self._parent(name)
+        with _replacing:
+            self._expect(name, None)  # A rename would replace an empty directory.
+            draft.replace(parent, last)
+
+    def stamp_of_published(self, draft: Draft, name: str) -> Stamp:
+        """Close the draft of a file that has just got its name, and return the stamp of that file."""
         draft.close()
         # Naming the file has changed its change time, so take a new stamp. But if another program has already modified
         # the file, return the draft's stamp, so that this modification is noticed as a change.
-        with contextlib.suppress(FileNotFoundError):
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            parent, last = self._parent(name)
             status = os.lstat(last, dir_fd=parent)
             if _without_change_time(status) == _without_change_time(draft.written):
                 return Stamp.of(status)

@@ -21,7 +21,7 @@ from typing import Any
 
 from rpcnet._hosts.mirror import system
 from rpcnet._hosts.mirror.marks import Marker
-from rpcnet._hosts.mirror.stamps import Stamp
+from rpcnet._hosts.mirror.stamps import Stamp, let_rename_show
 from rpcnet._hosts.project import Project, is_within, parents_of
 
 from . import outdated
@@ -146,6 +146,8 @@ class Announcer:
         if path := self._path_of(dst):
             self._note_birth(path)
             self._note(self._begun, path)
+            if self._tree:
+                let_rename_show(src)  # The mirror recognizes a renamed directory by its times, and delivers it whole.
 
     def _note_birth(self, path: str) -> None:
         if self._marker.note_birth(path):  # It returns False if the path exists already.
