@@ -105,6 +105,7 @@ INSPECTING_FILES = {
     "rpcnet/ext/futures/_script/references.py": "finds the functions that a cache has stored",
     "rpcnet/ext/futures/_script/stored.py": "finds the globals that the initializer's objects refer to",
     "rpcnet/ext/futures/_modules/uses.py": "finds the variables of modules that a task uses",
+    "rpcnet/ext/futures/_modules/executed.py": "observes which assignments to the variables of modules have run",
     "rpcnet/ext/futures/_script/picklers.py": "pickles a function with its closure",
     "rpcnet/ext/futures/_script/type_hints.py": "copies a function whose annotations cannot be read",
     "rpcnet/ext/futures/_script/names.py": "finds the globals that a pickled function needs",

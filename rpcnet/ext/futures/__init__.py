@@ -27,6 +27,8 @@ task or the initializer has brought them along.
 **Modules** are imported from the ``sys.path`` that the script had when it created the executor. Warning filters, the
 recursion limit and the context of ``decimal`` are from that moment too.
 
+* The executor sees which lines of your code have run since the script has imported it. It sends a variable that an
+  earlier line, a notebook's cell or an edited file assigns, even if that assignment has not run.
 * If your module has the name of a standard module, such as ``calendar.py``, rename it, because rpcnet may have imported
   the standard module first.
 * A path that a module derives from its ``__file__`` stays the host's own path, until the script really changes it.
@@ -76,8 +78,10 @@ from rpcnet._util import exit_handlers as _exit_handlers  # noqa: F401 - see abo
 
 from ._errors import WorkerLost as WorkerLost
 from ._executor import ClusterExecutor as ClusterExecutor
+from ._modules import executed as _executed
 from ._statistics import ExecutorStatistics as ExecutorStatistics
 
 __all__ = ["ClusterExecutor", "ExecutorStatistics", "Host", "WorkerLost"]
 
 ClusterExecutor.__module__ = ExecutorStatistics.__module__ = WorkerLost.__module__ = __name__
+_executed.begin()

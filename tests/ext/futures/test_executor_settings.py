@@ -118,3 +118,77 @@ def test_only_the_jobs_of_joblib_write_to_a_memmap_in_a_setting(tmp_path):
     (tmp_path / "config.py").write_text("OUTPUT = None\n")
     (tmp_path / "script.py").write_text(WITH_MEMMAP)
     assert subprocess.check_output([sys.executable, "script.py"], cwd=tmp_path, text=True) == "[1 1 0]\n"
+
+
+def output_of(directory, **files):
+    for name, text in files.items():
+        (directory / f"{name}.py").write_text(text)
+    return subprocess.check_output([sys.executable, "script.py"], cwd=directory, text=True).splitlines()
+
+
+OWN_VALUES = """
+import os
+DIRECT = CALLED = NESTED = IMPORTED = EARLY = LATE = os.getenv("GPU")
+OPTIONS = dict(gpu=DIRECT)
+
+def use_cpu():
+    global CALLED
+    CALLED = None
+
+def configure(cpu):
+    global NESTED
+    if cpu:
+        NESTED = None
+
+def prepare(cpu):
+    global EARLY
+    if cpu:
+        EARLY = None
+
+def read():
+    return DIRECT, CALLED, NESTED, OPTIONS["gpu"], IMPORTED, EARLY, LATE
+"""
+WITH_OPTIONS = """
+import config
+config.prepare(True)
+from rpcnet.ext.futures import ClusterExecutor
+import options
+
+def apply(cpu):
+    if cpu:
+        config.DIRECT = None
+        config.use_cpu()
+        config.OPTIONS["gpu"] = None
+    config.configure(cpu)
+    config.prepare(False)
+
+with ClusterExecutor(env={"GPU": ["0"]}) as pool:
+    for cpu in False, True:
+        apply(cpu)
+        print(*pool.submit(config.read).result())
+    (
+        config
+    ).LATE = None
+    print(*pool.submit(config.read).result())
+"""
+
+
+def test_only_the_assignments_that_have_run_override_the_values_of_a_worker(tmp_path):
+    options = "import sys, config\nif '--cpu' in sys.argv:\n    config.IMPORTED = None\n"
+    output = output_of(tmp_path, config=OWN_VALUES, options=options, script=WITH_OPTIONS)
+    assert output == ["0 0 0 0 0 None 0", "None None None None 0 None 0", "None None None None 0 None None"]
+
+
+EDITED = """
+from pathlib import Path
+from rpcnet.ext.futures import ClusterExecutor
+import config
+config.DIRECT = None
+Path(__file__).write_text(20 * "\\n" + Path(__file__).read_text())
+with ClusterExecutor(env={"GPU": ["0"]}) as pool:
+    print(pool.submit(config.read).result()[0])
+"""
+
+
+def test_an_assignment_still_counts_after_an_edit_has_moved_its_line(tmp_path):
+    assert output_of(tmp_path, config=OWN_VALUES, script=EDITED) == ["None"]

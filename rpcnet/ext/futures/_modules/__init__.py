@@ -12,6 +12,7 @@ travel with the tasks that use them::
 
     source.py     what the statements of one file assign, change, call and import
     writes.py     which objects some code writes to, with the functions that it calls
+    executed.py   which lines have run
     uses.py       which variables a task may use, and which of them are settings
     sending.py    in the script: pickles the settings of a call
     adopting.py   in a worker: imports the plugins, and gives the variables their values

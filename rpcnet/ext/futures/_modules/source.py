@@ -39,6 +39,7 @@ class Effect(NamedTuple):
     action: Action
     chain: Chain
     line: int
+    last_line: int
 
 
 @attrs.define(eq=False)
@@ -137,7 +138,8 @@ def _read(nodes: Iterable[ast.AST], body: Body, first_line: int, *, is_top_level
         line = first_line + getattr(node, "lineno", 0)
         if isinstance(node, (ast.Import, ast.ImportFrom)):
             _add_import(node, body, line)
-        body.effects += [Effect(action, chain, line) for action, chain in _effects(node) if chain]
+        last_line = first_line + getattr(node, "end_lineno", 0)
+        body.effects += [Effect(action, chain, line, last_line) for action, chain in _effects(node) if chain]
         if is_top_level and isinstance(node, _Function):
             unread += [*getattr(node, "decorator_list", ()), node.args]  # The function's body does not run yet.
         elif not (isinstance(node, ast.Attribute) and _chain(node)):

@@ -9,7 +9,8 @@ The search starts at the objects that a task's pickles import, and never enters 
     a container         the functions, classes and instances of own classes in it
     any other object    its class, and those of its attributes whose names the code uses
 
-What becomes of a variable depends on who writes to it. The first row that applies decides::
+What becomes of a variable depends on who writes to it. The first row that applies decides. A statement of the script
+or of an import only counts if it may have run::
 
     who writes to it                                    the variable is
     the initializer                                     left to the initializer, which starts from the script's value
@@ -42,7 +43,7 @@ from rpcnet.ext.futures._script.reducers import SINGLE_DISPATCH_CODE
 from rpcnet.ext.futures._script.scopes import MAIN
 
 from .source import Action, Body
-from .writes import MISSING, Sources, Writes, absolute_name, attribute_of, is_container
+from .writes import MISSING, ExecutedWrites, Sources, Writes, absolute_name, attribute_of, is_container
 
 _MAX_SEARCHED = 20_000
 """The most objects that one search visits."""
@@ -123,6 +124,7 @@ class Uses:
         by_imports = _ImportWrites(sources, reach, by_tasks)
 
         self._sizes = [(attributes, len(attributes)) for attributes in reach.dictionaries()]
+        self._script_writes = script.anywhere
         self._reached = set(reach.objects)
         self._script_globals = set(program.variables_of(MAIN))
         self._module_count = len(sys.modules)
@@ -165,7 +167,9 @@ class Uses:
             self.variables.append(Variable(place, writer, default, is_in_place, is_needed, name in late_names))
 
     def is_outdated(self) -> bool:
-        """Return whether the script has gained a module, a global or a variable that may lead to further settings."""
+        """Return whether the script has run a statement, or gained a module or a variable, that may add settings."""
+        if self._script_writes.is_outdated():
+            return True
         if len(sys.modules) != self._module_count:
             if not self._own_modules.issuperset(program.own_modules()):
                 return True
@@ -355,11 +359,11 @@ def _attribute_names(owner: object) -> list[str]:
 
 
 class _ScriptWrites:
-    """What the script writes to. Its functions count too, unless they are sent to workers."""
+    """What the script has written to. Its functions count too, unless they are sent to workers."""
 
     def __init__(self, sources: Sources, sent: frozenset[CodeType]) -> None:
-        self.in_statements = Writes(sources)
-        self.anywhere = Writes(sources)
+        self.in_statements = ExecutedWrites(sources)
+        self.anywhere = ExecutedWrites(sources)
         """This includes the functions of modules that the script calls."""
         script = sources[MAIN]
         sent_names = {code.co_qualname for code in sent}
@@ -404,6 +408,7 @@ class _ImportWrites:
         self.plugins: list[str] = []
         self.settings: set[Place] = set()
         """The variables whose values are sent, so that the modules that write to them need not be imported."""
+        self._sources = sources
         self._writes: dict[str, Writes] = {}
         modules = program.own_modules()
         count = None
@@ -439,7 +444,12 @@ class _ImportWrites:
         # A module that is still being imported is running the program, like a script.
         is_running = getattr(program.variables_of(module).get("__spec__"), "_initializing", False)
         if is_running or (module not in needed and all(map(_is_plain_data, written.values()))):
-            self.settings.update(written)
+            ran = ExecutedWrites(self._sources)
+            ran.add(module, self._sources[module].top_level)
+            for place, value in written.items():
+                # The statements of a running module may still come.
+                if is_running or ran.touches(place.owner(), place.path[-1], value):
+                    self.settings.add(place)
             return False
         return bool(written)
 

@@ -25,6 +25,7 @@ from rpcnet.ext.futures._script import program, streams
 from rpcnet.ext.futures._script.caches import CachedFunction
 from rpcnet.ext.futures._script.scopes import MAIN
 
+from . import executed
 from .source import MUTATORS, Action, Body, Chain, Effect, Source, source_of
 
 MISSING: Any = object()
@@ -66,7 +67,7 @@ class Sources(dict[str, Source]):
         return source
 
 
-class _Visit(NamedTuple):
+class Visit(NamedTuple):
     """A body that is being read."""
 
     module: str
@@ -75,6 +76,8 @@ class _Visit(NamedTuple):
     """The object behind the body's first parameter, or ``MISSING``."""
     line: int | None
     """The line of the script that has led here; None in the script itself."""
+    context: object = None
+    """What a subclass of :class:`Writes` knows about the calls that have led here."""
 
 
 class Writes:
@@ -96,8 +99,10 @@ class Writes:
         """The ``id`` of each object that is changed in place."""
         self._open_owners: set[int] = set()
         """The ``id`` of each object that gets attributes whose names are computed."""
-        self._unread: deque[_Visit] = deque()
-        self._seen: set[tuple[int, int]] = set()
+        self._unread: deque[Visit] = deque()
+        self._seen: set[tuple[int, int, object]] = set()
+        self._context: object = None
+        """The context for the functions that the current effect calls."""
         self.whole_modules: set[int] = set()
         """With ``follows_references``: the ``id`` of each module that is used as a value, as in ``vars(config)``."""
         self.first_line = math.inf
@@ -125,11 +130,12 @@ class Writes:
 
     def add(self, module: str, body: Body, *, follows_calls: bool = True) -> None:
         """Add the writes of a body."""
-        self._read(_Visit(module, body, MISSING, None), follows_calls=follows_calls)
+        self._read(Visit(module, body, MISSING, None), follows_calls=follows_calls)
         self._read_calls()
 
     def add_call(self, function: object) -> None:
         """Add the writes of calling an object."""
+        self._context = None
         self._note_call(function, MISSING, None)
         self._read_calls()
 
@@ -166,11 +172,13 @@ class Writes:
             module = function.__globals__.get("__name__") if type(function) is FunctionType else None
             if module is not None and (module == MAIN or program.is_own(module)):
                 for body in self._sources[module].functions.get(function.__code__.co_qualname, ()):
-                    self._unread.append(_Visit(module, body, receiver, None if module == MAIN else line or 0))
+                    self._unread.append(
+                        Visit(module, body, receiver, None if module == MAIN else line or 0, self._context)
+                    )
             function = vars(function).get("__wrapped__")
 
-    def _read(self, visit: _Visit, *, follows_calls: bool = True) -> None:
-        key = id(visit.body), id(visit.receiver)
+    def _read(self, visit: Visit, *, follows_calls: bool = True) -> None:
+        key = id(visit.body), id(visit.receiver), visit.context
         if key in self._seen:
             return
         self._seen.add(key)
@@ -178,6 +186,8 @@ class Writes:
             if effect.action is Action.READS and not self._follows_references:
                 continue
             owner, value = self._look_up(visit, _without_alias(effect, visit.body))
+            if not self._admit(visit, effect, owner, value):
+                continue
             if effect.action is Action.READS and type(value) is ModuleType:
                 self.whole_modules.add(id(value))
             if self._note_write(visit, effect, owner, value):
@@ -185,7 +195,11 @@ class Writes:
             if follows_calls:
                 self._follow(effect, owner, value, effect.line if visit.line is None else visit.line)
 
-    def _look_up(self, visit: _Visit, chain: Chain) -> tuple[Any, Any]:
+    def _admit(self, visit: Visit, effect: Effect, owner: object, value: object) -> bool:
+        """Return whether an effect counts. A subclass may also set ``_context`` here."""
+        return True
+
+    def _look_up(self, visit: Visit, chain: Chain) -> tuple[Any, Any]:
         """Return the owner of the variable that a chain names, and its value. Either may be ``MISSING``."""
         body = visit.body
         owner = MISSING
@@ -208,7 +222,7 @@ class Writes:
             value = attribute_of(owner, name)
         return owner, value
 
-    def _note_write(self, visit: _Visit, effect: Effect, owner: object, value: object) -> bool:
+    def _note_write(self, visit: Visit, effect: Effect, owner: object, value: object) -> bool:
         """Record an effect if it is a write, and return whether it is."""
         name = effect.chain[-1]
         if effect.action is Action.ASSIGNS and owner is not MISSING:
@@ -225,7 +239,7 @@ class Writes:
             return False
         return True
 
-    def _note_line(self, visit: _Visit, effect: Effect) -> None:
+    def _note_line(self, visit: Visit, effect: Effect) -> None:
         if visit.line is not None:
             self.first_line = min(self.first_line, visit.line)
             return
@@ -254,6 +268,49 @@ class Writes:
             for name in "__new__", "__init__":
                 hook = attribute_of(type(value), name)
                 self._note_function(getattr(hook, "__func__", hook), value, line)
+
+
+class ExecutedWrites(Writes):
+    """Leaves out the statements that certainly have not run.
+
+    A line of a function may also have run before observing began (``executed.py``). So the context of a visit says
+    whether the statement that has led to it was observed. If it was not, all lines of the function count.
+    """
+
+    def __init__(self, sources: Sources) -> None:
+        super().__init__(sources)
+        self._files: dict[str, executed.File | None] = {}
+        self._skipped: dict[executed.File, set[int]] = {}
+        """The lines of the effects that were left out."""
+
+    def is_outdated(self) -> bool:
+        """Return whether a statement that was left out has run since."""
+        return not all(lines.isdisjoint(file.lines) for file, lines in self._skipped.items())
+
+    def _admit(self, visit: Visit, effect: Effect, owner: object, value: object) -> bool:
+        if visit.module not in self._files:
+            self._files[visit.module] = executed.file_of(visit.module)
+        file = self._files[visit.module]
+        is_observed = visit.context
+        if is_observed is None:  # No call has led here.
+            is_observed = file is not None and effect.line > file.last_unobserved_line
+        self._context = is_observed
+        lines = range(effect.line, effect.last_line + 1)
+        if file is None or not is_observed or not file.lines.isdisjoint(lines):
+            return True
+        # Most lines are of no interest. Waiting for them would repeat the search whenever the script has moved on.
+        is_relevant = effect.action is not Action.CALLS or _is_changed_by(owner, effect.chain[-1]) or _is_own(value)
+        is_script_global = effect.action is Action.ASSIGNS and owner is sys.modules.get(MAIN)
+        if is_relevant and not is_script_global and (owner is not MISSING or value is not MISSING):
+            self._skipped.setdefault(file, set()).update(lines)
+            return False
+        return True
+
+
+def _is_own(function: Any) -> bool:
+    """Return whether calling an object may run code of an own module."""
+    is_wrapper = type(function) in (MethodType, classmethod, staticmethod, partial)
+    return is_wrapper or program.own_module_of(function) is not None
 
 
 def _without_alias(effect: Effect, body: Body) -> Chain:

@@ -32,12 +32,13 @@ def variables_of(module: str) -> Namespace:
 
 def is_own(module: object) -> bool:
     """Return whether a name is that of an own module that has been imported."""
-    return isinstance(module, str) and module != MAIN and _is_own_file(variables_of(module).get("__file__"))
+    return isinstance(module, str) and module != MAIN and is_own_file(variables_of(module).get("__file__"))
 
 
-def _is_own_file(file: object) -> bool:
-    # Installed libraries are in site-packages or dist-packages.
-    return isinstance(file, str) and not file.startswith(_LIBRARIES) and "-packages" not in file
+def is_own_file(file: object) -> bool:
+    """Return whether a path is that of the script or of an own module."""
+    # Installed libraries are in site-packages or dist-packages. Generated code has a name such as "<string>".
+    return isinstance(file, str) and not file.startswith(_LIBRARIES) and file[:1] != "<" and "-packages" not in file
 
 
 def own_modules() -> list[str]:
@@ -76,6 +77,6 @@ def sources_of(module: str) -> list[bytes]:
         return [str(cell).encode(errors="replace") for cell in cells()]
     file = variables_of(module).get("__file__", "")
     with suppress(OSError):
-        if _is_own_file(file) and Path(file).stat().st_size <= _MAX_SOURCE_BYTES:
+        if is_own_file(file) and Path(file).stat().st_size <= _MAX_SOURCE_BYTES:
             return [Path(file).read_bytes()]
     return []
