@@ -192,3 +192,49 @@ with ClusterExecutor(env={"GPU": ["0"]}) as pool:
 
 def test_an_assignment_still_counts_after_an_edit_has_moved_its_line(tmp_path):
     assert output_of(tmp_path, config=OWN_VALUES, script=EDITED) == ["None"]
+
+
+UNITS = """
+import dataclasses
+
+class System:
+    def __init__(self, name):
+        self.name = name
+
+@dataclasses.dataclass
+class Paper:
+    width: int
+
+Paper.A4 = Paper(210)
+METRIC, IMPERIAL, CUSTOM = System("metric"), System("imperial"), System("custom")
+AUTO, OFF = object(), object()
+UNITS, MODE, PAPER = METRIC, OFF, None
+ORDER = []
+LENGTHS = {METRIC: "km", IMPERIAL: "miles"}
+
+def read():
+    return LENGTHS.get(UNITS, UNITS.name), [LENGTHS[system] for system in ORDER], MODE is AUTO, PAPER is Paper.A4
+"""
+WITH_CONSTANTS = """
+from rpcnet.ext.futures import ClusterExecutor
+import units
+
+def rename(system, name):
+    system.name = name
+
+def compare():
+    print(pool.submit(units.read).result() == units.read() or units.read())
+
+with ClusterExecutor(1) as pool:
+    units.UNITS, units.MODE, units.PAPER = units.IMPERIAL, units.AUTO, units.Paper.A4
+    units.ORDER.extend([units.IMPERIAL, units.METRIC])
+    compare()
+    units.UNITS, units.MODE = units.CUSTOM, units.OFF
+    for name in "custom", "nautical":
+        rename(units.CUSTOM, name)
+        compare()
+"""
+
+
+def test_a_setting_is_the_constant_of_its_worker_unless_the_script_has_changed_that_constant(tmp_path):
+    assert output_of(tmp_path, units=UNITS, script=WITH_CONSTANTS) == ["True"] * 3

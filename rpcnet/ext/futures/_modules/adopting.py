@@ -26,6 +26,7 @@ from rpcnet.ext.futures._pickles import Pickle
 from rpcnet.ext.futures._script import scopes, streams
 from rpcnet.ext.futures._script.hooks import with_complete_classes
 
+from . import constants
 from .sending import Changes, Setting, described_path
 from .uses import Place
 from .writes import MISSING, is_container
@@ -103,10 +104,25 @@ class Adopter:
         if known is None or known.digest != setting.digest:
             before_load()
             self._values[setting.place] = with_complete_classes(_loaded, setting.digest, pickled)
+            if setting.is_constant and setting.place is not None:
+                constants.loaded[setting.place] = self._constant(setting, setting.place)
+
+    def _constant(self, setting: Setting, place: Place) -> object:
+        """Return the object that stands for a constant whose copy has just been loaded."""
+        _, value, generators = self._values[place]
+        if generators:
+            return value  # Only the generators of the copy get the streams of the tasks.
+        # The script has imported some modules only after this setting, and the constant may be theirs.
+        assigned_modules = {
+            other.place.module for other in self._changes.settings if other.place and not other.is_constant
+        }
+        if not setting.precedes_imports or place.module in assigned_modules:
+            importlib.import_module(place.module)
+        return constants.own_or_copy(place, value)
 
     def _assign(self, setting: Setting) -> None:
         place = setting.place
-        if place is None or place in self._undo:
+        if place is None or setting.is_constant or place in self._undo:
             return
         importlib.import_module(place.module)
         owner = place.owner()

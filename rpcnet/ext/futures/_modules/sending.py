@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from concurrent.futures import Executor
 from contextlib import suppress
 from functools import lru_cache
@@ -20,6 +21,7 @@ from rpcnet.ext.futures._script.scopes import MAIN
 from rpcnet.ext.futures._script.type_hints import despite_annotations
 from rpcnet.ext.futures._warnings.watches import Default
 
+from . import constants
 from .uses import Code, Place, Uses, Variable, Writer
 from .writes import MISSING, absolute_name
 
@@ -41,6 +43,8 @@ class Setting(NamedTuple):
     """Whether the variable belongs to the initializer from now on."""
     path: bytes = b""
     """The result of :func:`described_path` for the value."""
+    is_constant: bool = False
+    """Whether the value is not assigned, but only named by the pickle of a later setting; see ``constants.py``."""
 
 
 class Changes(NamedTuple):
@@ -55,7 +59,28 @@ class Changes(NamedTuple):
 
 
 class _ValuePickler(TaskPickler):
-    """Pickles the value of a setting. Like a global, it is no argument, so its random generators get streams."""
+    """Pickles the value of a setting. Like a global, it is no argument, so its random generators get streams.
+
+    Args:
+        known_constants: the places of the objects that are only named, by their ``id``.
+    """
+
+    def __init__(
+        self, contents: Contents, known_constants: Mapping[int, Place] = {}, *, in_files: bool = False
+    ) -> None:
+        super().__init__(contents, in_files=in_files)
+        self._known_constants = known_constants
+        self.constants: dict[Place, Pickle] = {}
+        """The pickles of the constants that the value has named."""
+
+    def reducer_override(self, value: Any) -> Any:
+        place = self._known_constants.get(id(value))
+        if place is not None and place.value() is value:
+            pickled = _ValuePickler(self.contents, in_files=self.in_files).pickled(value)
+            if pickled.size < SHARED_BYTES:  # A larger object is data, which would take long to compare.
+                self.constants[place] = pickled
+                return constants.constant_at, (place,)
+        return super().reducer_override(value)
 
     def pickled(self, value: object) -> Pickle:
         self._open_definitions.append(None)
@@ -138,11 +163,19 @@ def _collect(uses: Uses, contents: Contents, *, in_files: bool, is_initializer: 
             continue
         if issubclass(type(value), Executor):
             continue  # A pool belongs to its process. It is only reached through the code that submits the tasks.
-        pickled = _pickled(variable, value, contents, in_files=in_files)
+        pickler = _ValuePickler(contents, _constants_of(uses), in_files=in_files)
+        pickled = _pickled(variable, value, pickler)
         # An initializer that assigns to a large variable loads that value itself.
         if pickled is not None and not (is_final and pickled.size >= SHARED_BYTES):
-            pickles.append(pickled)
             digest = digest_of(pickled)
+            for constant, content in pickler.constants.items():
+                pickles.append(content)
+                is_early = variable.precedes_imports
+                settings.append(
+                    Setting(constant, digest_of(content) + b"constant", precedes_imports=is_early, is_constant=True)
+                )
+                digest += settings[-1].digest  # A worker must load the value again if its constant has changed.
+            pickles.append(pickled)
             path = described_path(value)
             settings.append(Setting(place, digest, variable.is_in_place, variable.precedes_imports, is_final, path))
         elif variable.default is not MISSING and variable.default != {} and not is_final:  # `{}` is likely a cache.
@@ -156,6 +189,13 @@ def _collect(uses: Uses, contents: Contents, *, in_files: bool, is_initializer: 
             contents.generators[serial] = generator
             streamed[serial] = place
     return Changes(tuple(uses.plugins), tuple(settings), tuple(streamed.items()), tuple(unsent)), pickles
+
+
+def _constants_of(uses: Uses) -> dict[int, Place]:
+    if uses.constants is None:
+        settings = {variable.place for variable in uses.variables}
+        uses.constants = constants.find(uses.modules, uses.classes, settings)
+    return uses.constants
 
 
 def described_path(value: Any, *, below: str = "") -> bytes:
@@ -187,7 +227,7 @@ def _equals(value: object, default: object) -> bool:
     return False
 
 
-def _pickled(variable: Variable, value: Any, contents: Contents, *, in_files: bool) -> Pickle | None:
+def _pickled(variable: Variable, value: Any, pickler: _ValuePickler) -> Pickle | None:
     """Return the pickle of a setting; None if the variable is left to the workers.
 
     Raises:
@@ -198,7 +238,7 @@ def _pickled(variable: Variable, value: Any, contents: Contents, *, in_files: bo
     if variable.is_in_place and getattr(value, "__code__", None) is SINGLE_DISPATCH_CODE:
         value = dict(value.registry)
     try:
-        return despite_annotations(_ValuePickler(contents, in_files=in_files).pickled, value)
+        return despite_annotations(pickler.pickled, value)
     except Exception as error:
         if not variable.is_needed:
             return None

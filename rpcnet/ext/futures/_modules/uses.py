@@ -136,6 +136,8 @@ class Uses:
         """The variables that hold a random generator."""
         self.plugins = by_imports.plugins
         """The modules whose import writes to a variable that the tasks use."""
+        self.constants: dict[int, Place] | None = None
+        """Caches the result of ``constants.find``."""
         self.classes = reach.classes
         self.lists_subclasses = "__subclasses__" in reach.names
         for place, owner, value in reach.variables():
