@@ -238,3 +238,51 @@ with ClusterExecutor(1) as pool:
 
 def test_a_setting_is_the_constant_of_its_worker_unless_the_script_has_changed_that_constant(tmp_path):
     assert output_of(tmp_path, units=UNITS, script=WITH_CONSTANTS) == ["True"] * 3
+
+
+ROUTES = """
+import collections, types
+import config
+
+def inner():
+    return config.INNER
+
+def proxied():
+    return config.PROXIED
+
+TABLE = {"group": [("name", inner)]}
+PROXY = types.MappingProxyType({"name": proxied})
+
+def read():
+    import unloaded
+    return TABLE["group"][0][1](), PROXY["name"](), unloaded.read()
+"""
+LAZY_ROUTES = """
+lazy import config
+lazy import unloaded
+lazy from config import INNER
+
+def proxied():
+    return config.PROXIED
+
+TABLE = frozendict(name=proxied)
+
+def read():
+    return INNER, TABLE["name"](), unloaded.read()
+"""
+WITH_ROUTES = """
+import sys
+import config, routes
+from rpcnet.ext.futures import ClusterExecutor
+config.INNER, config.PROXIED, config.UNLOADED = 1, 2, 3
+with ClusterExecutor(1) as pool:
+    print(*pool.submit(routes.read).result(), "unloaded" in sys.modules)
+"""
+needs_lazy_imports = pytest.mark.skipif(sys.version_info < (3, 15), reason="needs lazy imports and frozendict")
+
+
+@pytest.mark.parametrize("routes", [ROUTES, pytest.param(LAZY_ROUTES, marks=needs_lazy_imports)], ids=["plain", "lazy"])
+def test_settings_are_found_behind_containers_and_behind_modules_that_the_script_never_loads(tmp_path, routes):
+    config = "INNER = PROXIED = UNLOADED = 0\n"
+    unloaded = "from config import UNLOADED\ndef read():\n    return UNLOADED\n"
+    assert output_of(tmp_path, config=config, unloaded=unloaded, routes=routes, script=WITH_ROUTES) == ["1 2 3 False"]

@@ -140,7 +140,17 @@ class Settings:
 
 def _needs_search(code: CodeType) -> bool:
     """Return whether a function of the script depends on other definitions without having them as globals."""
-    return _lists_subclasses(code) or any(program.is_own(absolute_name(name, MAIN)) for name in imports_in(code))
+    return _lists_subclasses(code) or any(_is_own_import(absolute_name(name, MAIN)) for name in imports_in(code))
+
+
+def _is_own_import(module: str) -> bool:
+    return program.is_own(module) if module in sys.modules else _is_own_unloaded(module)
+
+
+@lru_cache(maxsize=1024)
+def _is_own_unloaded(module: str) -> bool:
+    spec = program.find_unloaded(module)
+    return spec is not None and program.is_own_file(spec.origin)
 
 
 @lru_cache(maxsize=1024)

@@ -72,6 +72,11 @@ def source_of(module: str) -> Source:
     return _summary(tuple(program.sources_of(module)), is_script=module == MAIN)
 
 
+def source_of_unloaded(path: str) -> Source:
+    """Return the summary of an own module that has not been imported."""
+    return _summary(tuple(program.read_source(path)), is_script=False)
+
+
 @lru_cache(maxsize=256)
 def _summary(texts: tuple[bytes, ...], *, is_script: bool) -> Source:
     source = Source(Body(), {}, {})

@@ -6,7 +6,8 @@ The search starts at the objects that a task's pickles import, and never enters 
     a module            those of its variables whose names the code uses
     a function          its module, its closure, the function that it wraps, and the modules that it imports
     a class             its bases and its members
-    a container         the functions, classes and instances of own classes in it
+    a container         the functions, classes and instances of own classes in it, or in its inner containers
+    an import           its module. If the script has not loaded that module: the names and imports in its source
     any other object    its class, and those of its attributes whose names the code uses
 
 What becomes of a variable depends on who writes to it. The first row that applies decides. A statement of the script
@@ -24,15 +25,17 @@ or of an import only counts if it may have run::
 
 from __future__ import annotations
 
+import builtins
 import enum
 import sys
-from collections import OrderedDict, defaultdict
+from collections import ChainMap, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property, partial
+from importlib.util import resolve_name
 from itertools import islice
 from pathlib import PurePath
-from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from types import CodeType, FunctionType, MappingProxyType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
 from rpcnet.ext.futures._script import program, streams
@@ -42,13 +45,18 @@ from rpcnet.ext.futures._script.names import imports_in, names_in
 from rpcnet.ext.futures._script.reducers import SINGLE_DISPATCH_CODE
 from rpcnet.ext.futures._script.scopes import MAIN
 
-from .source import Action, Body
-from .writes import MISSING, ExecutedWrites, Sources, Writes, absolute_name, attribute_of, is_container
+from .source import Action, Body, source_of, source_of_unloaded
+from .writes import MISSING, ExecutedWrites, Sources, Writes, absolute_name, attribute_of, is_container, lazy_import_of
 
 _MAX_SEARCHED = 20_000
 """The most objects that one search visits."""
 _MAX_ITEMS = 256
 """How many items of a container are searched."""
+_MAX_NESTED_ITEMS = 4 * _MAX_ITEMS
+"""About how many items are searched in a container together with the containers inside it."""
+_FROZENDICT: type = getattr(builtins, "frozendict", dict)  # Python 3.14 lacks it.
+_MAPPINGS = (dict, _FROZENDICT, defaultdict, OrderedDict, ChainMap, MappingProxyType)
+_CONTAINERS = (*_MAPPINGS, list, tuple, set, frozenset, deque)
 _DESCRIPTORS = (classmethod, staticmethod, property, cached_property)
 _COMPUTED_NAMES = frozenset({"getattr", "vars", "globals", "__dict__"})
 """Code with one of these names may use any variable of a module that it has as a value."""
@@ -218,6 +226,8 @@ class _Reach:
         self._entries: list[tuple[str | None, object]] = []
         """The functions that may be called without a name that leads to them. A method has its name."""
         self._functions: list[object] = []
+        self._imported: set[str] = set()
+        """The names of the modules that the code imports."""
 
     def add_code(self, code: Code) -> None:
         self._by_value |= code.by_value
@@ -236,6 +246,8 @@ class _Reach:
             for owner, (module, path), unvisited in self._owners:  # The list grows during the loop.
                 for name in sorted(unvisited & self.names):
                     unvisited.remove(name)
+                    if type(owner) is ModuleType and (lazy_import := lazy_import_of(owner, name)):
+                        self._visit_lazy_import(owner, *lazy_import)
                     self._visit(attribute_of(owner, name), Place(module, (*path, name)))
 
     def dictionaries(self) -> list[Mapping[Any, object]]:
@@ -270,7 +282,33 @@ class _Reach:
     def _add_names_and_imports(self, code: CodeType, module: str) -> None:
         self.names.update(names_in(code))
         for name in imports_in(code):
-            self._visit(sys.modules.get(absolute_name(name, module)), None)
+            self._visit_import(absolute_name(name, module))
+
+    def _visit_lazy_import(self, importer: ModuleType, module: str, attributes: tuple[str, ...]) -> None:
+        """Treat a lazy import like an import inside a function."""
+        self.names.update(attributes)
+        # `lazy import shop.prices` only binds the name `shop`.
+        for name, _ in source_of(importer.__name__).top_level.imported_modules:
+            if f"{absolute_name(name, importer.__name__)}.".startswith(".".join((module, *attributes, ""))):
+                self._visit_import(absolute_name(name, importer.__name__))
+        self._visit_import(module)
+
+    def _visit_import(self, module: str) -> None:
+        """Visit a module that the code imports. The script may never have needed it, but it may read a setting."""
+        if module in self._imported:
+            return
+        self._imported.add(module)
+        self._visit(sys.modules.get(module), None)
+        spec = program.find_unloaded(module)
+        if spec is None or not program.is_own_file(spec.origin):
+            return
+        source = source_of_unloaded(str(spec.origin))
+        for body in source.top_level, *(body for bodies in source.functions.values() for body in bodies):
+            self.names.update(name for effect in body.effects for name in effect.chain)
+            self.names.update(name for _, attributes in body.imports.values() for name in attributes)
+            for name, _ in body.imported_modules:
+                with suppress(ImportError):  # A relative import leads above its top-level package.
+                    self._visit_import(resolve_name(name, spec.parent))
 
     def _visit(self, value: Any, place: Place | None) -> None:
         kind = type(value)
@@ -288,8 +326,8 @@ class _Reach:
                 self._visit(getattr(value, name, None), None)
         elif issubclass(kind, type):
             self._visit_class(value)
-        elif kind in (dict, defaultdict, OrderedDict, list, tuple, set, frozenset):
-            for item in list(islice(value.values() if issubclass(kind, dict) else value, _MAX_ITEMS)):
+        elif kind in _CONTAINERS:
+            for item in _items_of(value):
                 if program.own_module_of(item):
                     self._entries.append((None, item))
                     self._visit(item, None)
@@ -339,6 +377,15 @@ class _Reach:
                 self._visit(member, None)
         for base in cls.__bases__:
             self._visit(base, None)
+
+
+def _items_of(container: object) -> list[Any]:
+    """Return the first items of a container, and then some items of the containers inside it."""
+    items: list[Any] = [container]
+    for item in items:  # The list grows during the loop.
+        if type(item) in _CONTAINERS and len(items) < _MAX_NESTED_ITEMS:
+            items += islice(item.values() if type(item) in _MAPPINGS else item, _MAX_ITEMS)
+    return items
 
 
 def _dictionary_of(owner: object) -> Mapping[Any, object]:
@@ -485,8 +532,8 @@ def _is_plain_data(value: object) -> bool:
     """Return whether a value is small, and consists of numbers, strings, paths and built-in containers."""
     parts: list[Any] = [value]
     for part in parts:  # The list grows during the loop.
-        if type(part) in (dict, list, tuple, set, frozenset) and len(parts) + len(part) <= _MAX_ITEMS:
-            parts += [*part, *part.values()] if type(part) is dict else part
+        if type(part) in (dict, _FROZENDICT, list, tuple, set, frozenset) and len(parts) + len(part) <= _MAX_ITEMS:
+            parts += [*part, *part.values()] if type(part) in _MAPPINGS else part
         elif not issubclass(type(part), (int, float, str, bytes, PurePath, type(None))):
             return False
     return True

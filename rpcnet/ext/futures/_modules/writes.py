@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 
 from rpcnet.ext.futures._script import program, streams
 from rpcnet.ext.futures._script.caches import CachedFunction
+from rpcnet.ext.futures._script.names import LAZY_IMPORT
 from rpcnet.ext.futures._script.scopes import MAIN
 
 from . import executed
@@ -37,7 +38,8 @@ _MAX_WRAPPERS = 10
 def attribute_of(owner: object, name: str) -> Any:
     """Return an attribute as it is stored, or ``MISSING``."""
     if type(owner) is ModuleType:
-        return vars(owner).get(name, MISSING)
+        value = vars(owner).get(name, MISSING)
+        return _behind_lazy_import(owner, name) if type(value) is LAZY_IMPORT else value
     value = inspect.getattr_static(owner, name, MISSING)
     if type(value) is MemberDescriptorType and not issubclass(type(owner), type):  # It is a slot.
         try:
@@ -45,6 +47,23 @@ def attribute_of(owner: object, name: str) -> Any:
         except AttributeError, TypeError:
             return MISSING
     return value
+
+
+def lazy_import_of(module: ModuleType, name: str) -> tuple[str, Chain] | None:
+    """If a variable is a lazy import that is still unresolved, return its module and the attributes that lead on."""
+    if type(vars(module).get(name)) is not LAZY_IMPORT:
+        return None
+    imported, attributes = source_of(module.__name__).top_level.imports.get(name, ("", ()))
+    return absolute_name(imported, module.__name__), attributes
+
+
+def _behind_lazy_import(module: ModuleType, name: str) -> Any:
+    """Return what a lazy import stands for, if that is loaded already. Resolving it could run a module's code."""
+    imported, attributes = lazy_import_of(module, name) or ("", ())
+    if (submodule := sys.modules.get(".".join((imported, *attributes)))) is not None:
+        return submodule
+    value = program.variables_of(imported).get(attributes[0], MISSING) if attributes else MISSING
+    return MISSING if type(value) is LAZY_IMPORT else value
 
 
 def is_container(value: object) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
+from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any
@@ -75,7 +76,27 @@ def sources_of(module: str) -> list[bytes]:
     """Return the source of the script or of an own module: its file, or the cells of a notebook."""
     if module == MAIN and cells():
         return [str(cell).encode(errors="replace") for cell in cells()]
-    file = variables_of(module).get("__file__", "")
+    return read_source(variables_of(module).get("__file__", ""))
+
+
+def find_unloaded(module: str) -> ModuleSpec | None:
+    """Return the specification of a module that has not been imported, without importing its packages."""
+    package = module.rpartition(".")[0]
+    if not module or module in sys.modules or module.partition(".")[0] in sys.stdlib_module_names:
+        return None
+    path = None
+    if package:
+        spec = find_unloaded(package)
+        path = variables_of(package).get("__path__") if spec is None else spec.submodule_search_locations
+        if not path:
+            return None
+    with suppress(KeyError):  # A namespace package needs its parent to be imported.
+        return PathFinder.find_spec(module, path)
+    return None
+
+
+def read_source(file: str) -> list[bytes]:
+    """Return the content of an own file as the only item of a list; an empty list if it is not available."""
     with suppress(OSError):
         if is_own_file(file) and Path(file).stat().st_size <= _MAX_SOURCE_BYTES:
             return [Path(file).read_bytes()]
