@@ -282,8 +282,9 @@ class ClusterExecutor(Executor):
             pickled = despite_annotations(self._pickle, group, fn, args, kwargs)
             group.surroundings = self._dispatcher.surroundings(group.contents)
         except Exception as error:  # noqa: BLE001 - pickling runs code of the application
-            error.add_note("the function or the arguments of the task cannot be pickled")
-            explain_pickling(error, group.contents)
+            if not isinstance(error, ConfigError):  # That error explains itself.
+                error.add_note("the function or the arguments of the task cannot be pickled")
+                explain_pickling(error, group.contents)
             self._dispatcher.note_failure(group, summary_of(error))
             future.set_exception(error)
         else:

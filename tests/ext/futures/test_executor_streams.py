@@ -1,6 +1,7 @@
 """Each task draws its own random numbers, which depend on the script's seeds, but not on workers or chunks."""
 
 import copy
+import os
 import random
 import subprocess
 import sys
@@ -10,6 +11,7 @@ import joblib
 import numpy as np
 import pytest
 
+import rpcnet
 from rpcnet.ext.futures import ClusterExecutor
 from rpcnet.ext.futures._script import streams
 
@@ -171,3 +173,79 @@ with ClusterExecutor(1) as pool:
     print(*pool.map(lambda _: streams.worker.task, range(2)), pool.submit(lambda: streams.worker.task).result())
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "None None None\n"
+
+
+SALTS = {
+    "cache": "@functools.cache\ndef salts():\n return helper()\ndef helper():\n return rng.random()",
+    "global": "TABLE = None\ndef salts():\n global TABLE\n if TABLE is None:\n  TABLE = rng.random()\n return TABLE",
+    "list": "TABLE = []\ndef salts():\n if TABLE:\n  return TABLE[0]\n TABLE.append(rng.random())\n return TABLE[0]",
+}
+TASKS = """
+def sign(_): return salts()
+def draw(_): return rng.random()
+def both(_): return salts(), rng.random()
+"""
+
+
+@pytest.fixture(scope="module")
+def modules(tmp_path_factory):
+    """A directory on the path of the script and of the workers, and an executor."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(directory := tmp_path_factory.mktemp("modules"))
+        with ClusterExecutor(2) as pool:
+            yield directory, pool
+
+
+@pytest.fixture
+def load(modules, monkeypatch):
+    def load(text, *, as_script=False):
+        name = f"salted_{os.urandom(4).hex()}"
+        (path := modules[0] / f"{name}.py").write_text(
+            f"import functools, random\nrng = random.Random(0)\n{text}{TASKS}"
+        )
+        module = ModuleType("__main__" if as_script else name)
+        module.__file__ = str(path)
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+        exec(compile(path.read_text(), path, "exec"), vars(module))
+        return module
+
+    return load
+
+
+@pytest.mark.parametrize("as_script", [False, True], ids=["module", "script"])
+@pytest.mark.parametrize("form", SALTS)
+def test_all_workers_keep_the_same_values_even_after_other_tasks_have_drawn(modules, load, form, as_script):
+    module = load(SALTS[form], as_script=as_script)
+    _, pool = modules
+    assert len(set(pool.map(module.draw, range(6), chunksize=1))) == 6
+    assert set(pool.map(module.sign, range(6), chunksize=1)) == {random.Random(0).random()}
+    assert len(set(pool.map(module.draw, range(6), chunksize=1))) == 6
+    with pytest.raises(rpcnet.ConfigError, match=r"keeps what it draws from .*rng, "):
+        pool.submit(module.both, 0).result()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "@functools.cache\ndef salts(key=0):\n return rng.random()",
+        "@functools.cache\ndef salts():\n return [rng]",
+        "TABLE = {}\ndef salts(key=0):\n if key not in TABLE:\n  TABLE[key] = rng.random()\n return TABLE[key]",
+        f"def other(source=rng): ...\n{SALTS['cache']}",
+    ],
+)
+def test_a_kept_value_is_refused_if_its_generator_may_be_drawn_from_again(modules, load, text):
+    with pytest.raises(rpcnet.ConfigError, match="Give that code a generator of its own"):
+        list(modules[1].map(load(text).sign, range(2)))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"{SALTS['cache']}\nsalts()",
+        "SPARE = []\ndef salts():\n if not SPARE:\n  SPARE.append(rng.random())\n return SPARE.pop()",
+        "@functools.cache\ndef salts():\n rng = random.Random(1)\n return rng.random()",
+    ],
+    ids=["drawn at the import", "emptied again", "own generator"],
+)
+def test_tasks_get_streams_if_no_kept_value_depends_on_them(modules, load, text):
+    assert len({number for _, number in modules[1].map(load(text).both, range(6), chunksize=1)}) == 6

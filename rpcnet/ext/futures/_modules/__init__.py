@@ -15,6 +15,7 @@ travel with the tasks that use them::
     executed.py   which lines have run
     uses.py       which variables a task may use, and which of them are settings
     constants.py  which objects in a setting a worker has itself
+    draws.py      which random generators a worker draws from only once
     sending.py    in the script: pickles the settings of a call
     adopting.py   in a worker: imports the plugins, and gives the variables their values
 """

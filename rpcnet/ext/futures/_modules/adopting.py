@@ -85,7 +85,7 @@ class Adopter:
             importlib.import_module(place.module)
             if streams.is_generator(type(generator := place.value())):
                 lasting.append((serial, generator))
-        streams.worker.lasting = lasting
+        streams.worker.use(lasting, {serial: place.value() for serial, place in self._changes.drawn_once})
         for setting in self._changes.settings:
             if setting.is_final and setting.place is not None:
                 self._undo.pop(setting.place, None)

@@ -12,6 +12,7 @@ from types import CodeType
 from typing import Any, NamedTuple
 
 from rpcnet._core.codec.shared_parts import SHARED_BYTES
+from rpcnet.errors import ConfigError
 from rpcnet.ext.futures._pickles import Pickle, digest_of
 from rpcnet.ext.futures._script import generators, program, streams
 from rpcnet.ext.futures._script.names import imports_in, names_in
@@ -56,6 +57,8 @@ class Changes(NamedTuple):
     """The random generators of modules, each with its serial."""
     unsent: tuple[Default, ...] = ()
     """The variables that differ in the script, but cannot be sent. A worker reports those that have their default."""
+    drawn_once: tuple[tuple[int, Place], ...] = ()
+    """The random generators that get no streams, each with its serial; see ``draws.py``."""
 
 
 class _ValuePickler(TaskPickler):
@@ -118,7 +121,7 @@ class Settings:
         initializer = self._code_of(self._initializer)
         by_value = tasks.by_value | initializer.by_value
         imported = tasks.imported + initializer.imported
-        if not imported and not any(map(_needs_search, by_value)):
+        if not imported and not contents.generators and not any(map(_needs_search, by_value)):
             return None
         key = frozenset(map(id, imported)), by_value, id(sys.modules.get(MAIN)), len(program.cells())
         if (uses := self._uses.get(key)) is None or uses.is_outdated():
@@ -159,6 +162,8 @@ def _lists_subclasses(code: CodeType) -> bool:
 
 
 def _collect(uses: Uses, contents: Contents, *, in_files: bool, is_initializer: bool) -> tuple[Changes, list[Pickle]]:
+    if uses.draws.error:
+        raise ConfigError(uses.draws.error)
     settings: list[Setting] = []
     pickles: list[Pickle] = []
     unsent: list[Default] = []
@@ -198,7 +203,9 @@ def _collect(uses: Uses, contents: Contents, *, in_files: bool, is_initializer: 
             serial = streams.serial_of(generator)
             contents.generators[serial] = generator
             streamed[serial] = place
-    return Changes(tuple(uses.plugins), tuple(settings), tuple(streamed.items()), tuple(unsent)), pickles
+    places = [Place(module, (name,)) for module, name in uses.draws.drawn_once]
+    drawn_once = tuple((streams.serial_of(place.value()), place) for place in places)
+    return Changes(tuple(uses.plugins), tuple(settings), tuple(streamed.items()), tuple(unsent), drawn_once), pickles
 
 
 def _constants_of(uses: Uses) -> dict[int, Place]:

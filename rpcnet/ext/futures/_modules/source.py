@@ -42,6 +42,15 @@ class Effect(NamedTuple):
     last_line: int
 
 
+class LazyBlock(NamedTuple):
+    """The lines of a function that only run while a global is empty, as after ``if TABLE is None:``."""
+
+    name: str
+    lines: range
+    is_keyed: bool
+    """Whether they run while the global lacks a key, as after ``if key not in TABLE:``."""
+
+
 @attrs.define(eq=False)
 class Body:
     """The statements at the top level of a file, or those of a function with the functions inside it."""
@@ -57,6 +66,7 @@ class Body:
     """For each imported name: its module, which may be relative, and the attributes that lead on from there."""
     imported_modules: list[tuple[str, int]] = attrs.field(factory=list)
     """All that its statements may import, each with the line."""
+    lazy_blocks: list[LazyBlock] = attrs.field(factory=list)
 
 
 class Source(NamedTuple):
@@ -120,6 +130,7 @@ def _body_of(function: _Function, first_line: int) -> Body:
     declared_globals: set[str] = set()
     bindings = Counter[str]()
     aliases: dict[str, Chain] = {}
+    blocks: list[LazyBlock] = []
     for node in ast.walk(function):
         if isinstance(node, ast.arg):
             bindings[node.arg] += 1
@@ -129,10 +140,35 @@ def _body_of(function: _Function, first_line: int) -> Body:
             declared_globals.update(node.names)
         elif isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name):
             aliases[node.targets[0].id] = _chain(node.value)
+        elif isinstance(node, ast.If) and (block := _lazy_block(node, function, first_line)):
+            blocks.append(block)
     body.locals = bindings.keys() - declared_globals
+    body.lazy_blocks = [block for block in blocks if block.name not in body.locals]
     body.aliases = {name: aliases[name] for name in body.locals if aliases.get(name) and bindings[name] == 1}
     _read(function.body if isinstance(function.body, list) else [function.body], body, first_line, is_top_level=False)
     return body
+
+
+def _lazy_block(statement: ast.If, function: _Function, first_line: int) -> LazyBlock | None:
+    """If a statement tests whether a variable is filled, return the lines that only run while it is not."""
+    match statement.test:
+        case ast.Compare(ast.Name(name), [ast.Is() | ast.IsNot() as operator], [ast.Constant(None)]):
+            tests_for_empty = isinstance(operator, ast.Is)
+            is_keyed = False
+        case ast.Compare(_, [ast.In() | ast.NotIn() as operator], [ast.Name(name)]):
+            tests_for_empty = isinstance(operator, ast.NotIn)
+            is_keyed = True
+        case ast.UnaryOp(ast.Not(), ast.Name(name)) | ast.Name(name):
+            tests_for_empty = isinstance(statement.test, ast.UnaryOp)
+            is_keyed = False
+        case _:
+            return None
+    after_body = first_line + (statement.body[-1].end_lineno or 0) + 1
+    if tests_for_empty:
+        return LazyBlock(name, range(first_line + statement.body[0].lineno, after_body), is_keyed)
+    if isinstance(statement.body[-1], ast.Return):
+        return LazyBlock(name, range(after_body, first_line + (function.end_lineno or 0) + 1), is_keyed)
+    return None
 
 
 def _read(nodes: Iterable[ast.AST], body: Body, first_line: int, *, is_top_level: bool) -> None:

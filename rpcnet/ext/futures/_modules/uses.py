@@ -29,7 +29,7 @@ import builtins
 import enum
 import sys
 from collections import ChainMap, OrderedDict, defaultdict, deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property, partial
 from importlib.util import resolve_name
@@ -45,6 +45,7 @@ from rpcnet.ext.futures._script.names import imports_in, names_in
 from rpcnet.ext.futures._script.reducers import SINGLE_DISPATCH_CODE
 from rpcnet.ext.futures._script.scopes import MAIN
 
+from .draws import Draws, Verdict, judge
 from .source import Action, Body, source_of, source_of_unloaded
 from .writes import MISSING, ExecutedWrites, Sources, Writes, absolute_name, attribute_of, is_container, lazy_import_of
 
@@ -115,6 +116,15 @@ class Code(NamedTuple):
     by_value: frozenset[CodeType]
 
 
+class _Writers(NamedTuple):
+    """What each kind of code writes to."""
+
+    script: _ScriptWrites
+    initializer: Writes
+    tasks: Writes
+    imports: _ImportWrites
+
+
 class Uses:
     """One search for what some tasks use. The constructor does the search."""
 
@@ -124,6 +134,7 @@ class Uses:
         reach = _Reach()
         reach.add_code(initializer)
         by_initializer = reach.writes(sources)
+        initializer_draws = reach.draws(sources)
         reach.add_code(tasks)
         script = _ScriptWrites(sources, tasks.by_value | initializer.by_value)
         late_names = _add_late_modules(reach, sources, script.anywhere.first_line)
@@ -148,16 +159,27 @@ class Uses:
         """Caches the result of ``constants.find``."""
         self.classes = reach.classes
         self.lists_subclasses = "__subclasses__" in reach.names
+        self.draws = Verdict()
+        """Says which generators get no streams."""
+        values = [*(value for _, _, value in reach.variables()), *program.variables_of(MAIN).copy().values()]
+        if any(streams.is_generator(type(value)) for value in values):
+            self.draws = judge(sources, reach.draws(sources), initializer_draws, reach.modules)
+        self._add_variables(sources, reach, _Writers(script, by_initializer, by_tasks, by_imports), late_names)
+
+    def _add_variables(self, sources: Sources, reach: _Reach, writers: _Writers, late_names: set[str]) -> None:
+        """Apply the second table at the top of this file to each variable that the tasks may use."""
+        script, by_initializer, by_tasks, by_imports = writers
         for place, owner, value in reach.variables():
             name = place.path[-1]
+            has_streams = streams.is_generator(type(value)) and (place.module, *place.path) not in self.draws.drawn_once
             default = sources[place.module].literals.get(name, MISSING) if len(place.path) == 1 else MISSING
             is_written_by_tasks = by_tasks.touches(owner, name, value)
             is_initialized = by_initializer.touches(owner, name, value)
-            if streams.is_generator(type(value)) and not is_initialized:
+            if has_streams and not is_initialized:
                 self.generators.append(place)
-            if _sets(script.in_statements, owner, name, value):
+            if _sets(script.in_statements, owner, name, value, has_streams=has_streams):
                 writer = Writer.INITIALIZER if is_initialized else Writer.STATEMENT
-            elif _sets(script.anywhere, owner, name, value) and not is_written_by_tasks:
+            elif _sets(script.anywhere, owner, name, value, has_streams=has_streams) and not is_written_by_tasks:
                 writer = Writer.FUNCTION
             elif place in by_imports.settings and not is_initialized:
                 writer = Writer.UNKNOWN
@@ -194,12 +216,12 @@ class Uses:
         return any(len(attributes) != count for attributes, count in self._sizes)
 
 
-def _sets(writes: Writes, owner: object, name: str, value: object) -> bool:
+def _sets(writes: Writes, owner: object, name: str, value: object, *, has_streams: bool) -> bool:
     """Return whether the script writes to a variable."""
     if writes.assigns(owner, name):
         return True
     if writes.changes(value):
-        return not streams.is_generator(type(value))  # A seed reaches the tasks through their streams.
+        return not has_streams  # A seed reaches the tasks through their streams.
     # A loop over `setattr` sets options. It does not replace functions, locks or sentinels.
     is_option = is_container(value) or not (is_mutable(value) or callable(value) or type(value) is ModuleType)
     return writes.may_assign_any(owner) and is_option and not name.startswith("__")
@@ -267,17 +289,37 @@ class _Reach:
     def writes(self, sources: Sources) -> Writes:
         """Return what the code may write to."""
         writes = Writes(sources, follows_references=True)
+        self._add_to(writes, sources)
+        return writes
+
+    def draws(self, sources: Sources) -> Draws:
+        """Return which generators the code uses."""
+        # A function of the script does not show whether a task calls it, or only a cached function. So a first pass
+        # finds the functions that cached functions call, and the second pass only reaches those through their callers.
+        first_pass = Draws(sources)
+        self._add_to(first_pass, sources)
+        draws = Draws(sources)
+        for value in program.variables_of(MAIN).copy().values():
+            wrapped = vars(value).get("__wrapped__") if type(value) is CachedFunction else None
+            if type(wrapped) is FunctionType and wrapped.__code__ in self._by_value:
+                first_pass.add_call(value)
+                draws.add_call(value)
+        self._add_to(draws, sources, except_for=first_pass.bodies_in_sites)
+        return draws
+
+    def _add_to(self, writes: Writes, sources: Sources, except_for: Collection[Body] = ()) -> None:
+        """Add each function that a worker may call."""
         for name, function in self._entries:
             if name is None or name in self.names or (name.startswith("__") and name != "__init_subclass__"):
                 writes.add_call(function)
         for code in self._by_value:
             bodies = sources[MAIN].functions.get(code.co_qualname)
             for body in bodies or ():
-                writes.add(MAIN, body)
+                if body not in except_for:
+                    writes.add(MAIN, body)
             if not bodies:  # Without its source, the code may call any function that was reached.
                 for function in self._functions:
                     writes.add_call(function)
-        return writes
 
     def _add_names_and_imports(self, code: CodeType, module: str) -> None:
         self.names.update(names_in(code))

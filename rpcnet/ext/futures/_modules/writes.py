@@ -32,7 +32,7 @@ from .source import MUTATORS, Action, Body, Chain, Effect, Source, source_of
 MISSING: Any = object()
 """Stands for a variable that does not exist."""
 _CONTAINERS = (dict, list, set, bytearray, deque)
-_MAX_WRAPPERS = 10
+MAX_WRAPPERS = 10
 
 
 def attribute_of(owner: object, name: str) -> Any:
@@ -185,7 +185,7 @@ class Writes:
             self._note_function(attribute_of(kind, "__call__"), function, line)
 
     def _note_function(self, function: Any, receiver: object, line: int | None) -> None:
-        for _ in range(_MAX_WRAPPERS):
+        for _ in range(MAX_WRAPPERS):
             if type(function) not in (FunctionType, CachedFunction):
                 return
             module = function.__globals__.get("__name__") if type(function) is FunctionType else None

@@ -73,14 +73,28 @@ def bit_generator_of(generator: Any) -> Any:
     return getattr(generator, "_bit_generator", generator)
 
 
+def _state_of(generator: Any) -> Any:
+    if isinstance(generator, random.Random):
+        return random.Random.getstate(generator)
+    if type(generator).__module__.startswith("torch"):
+        return generator.get_state()
+    return bit_generator_of(generator).state
+
+
+def _set_state(generator: Any, state: Any) -> None:
+    if isinstance(generator, random.Random):
+        random.Random.setstate(generator, state)
+    elif hasattr(generator, "set_state"):  # It is from PyTorch, or is numpy's `RandomState`.
+        generator.set_state(state)
+    else:
+        bit_generator_of(generator).state = state
+
+
 def _digest(generator: Any) -> bytes:
     """Return the digest of a generator's state."""
-    if isinstance(generator, random.Random):
-        state: object = random.Random.getstate(generator)
-    elif type(generator).__module__.startswith("torch"):
-        state = generator.get_state().tolist()
-    else:
-        state = bit_generator_of(generator).state
+    state = _state_of(generator)
+    if type(generator).__module__.startswith("torch"):
+        state = state.tolist()
     return hashlib.sha256(pickle.dumps(state, 5)).digest()
 
 
@@ -219,10 +233,28 @@ class _Worker:
         """The seeds of the running task, if it has any."""
         self.lasting: list[tuple[int, Any]] = []
         """The generators of the program's modules that the running task uses, each with its serial."""
+        self._drawn_once: set[int] = set()
+        """The serials of the generators that get no streams; see ``_modules/draws.py``."""
+        self._own_states: dict[int, tuple[Any, Any]] = {}
+        """Each generator of a module with the state that it had before its first stream, by its ``id``."""
         self._globals: dict[str, Any] = {}
         """The global generators by module. None if this process must leave that generator alone."""
         self._initialized_states: dict[int, bytes] = {}
         """The states that the initializer has given to generators, by the ``id`` of each generator."""
+
+    def use(self, lasting: list[tuple[int, Any]], drawn_once: Mapping[int, object]) -> None:
+        """Set the generators of modules that get streams in the next tasks, and those that must not, by serial."""
+        self.lasting = lasting
+        self._drawn_once = set(drawn_once)
+        for generator in drawn_once.values():
+            # The tasks of another function may have given it streams.
+            if (saved := self._own_states.pop(id(generator), None)) is not None:
+                _set_state(*saved)
+        for serial, generator in lasting:
+            if serial not in drawn_once and id(generator) not in self._own_states:
+                self._own_states[id(generator)] = generator, _state_of(generator)
+        while len(self._own_states) > _MAX_KNOWN:
+            del self._own_states[next(iter(self._own_states))]
 
     def states(self) -> dict[Key, bytes]:
         """Before the initializer: return the states for :meth:`respect_initializer`."""
@@ -264,7 +296,8 @@ class _Worker:
             if module in task.seeds and (generator := self._global(module)) is not None:
                 yield module, generator
         for serial, generator in (*scopes.initial.generators, *self.lasting, *scopes.current.generators):
-            if serial in task.seeds:  # A kept function may also have the generators of other tasks' arguments.
+            # A kept function may also have the generators of other tasks' arguments, which have no seeds.
+            if serial in task.seeds and serial not in self._drawn_once:
                 yield serial, generator
 
     def _global(self, module: str) -> Any:
