@@ -161,7 +161,7 @@ def test_without_a_mirror_each_wrong_file_gets_one_warning_and_values_get_none(r
             print("so far nothing", file=sys.stderr)
             for number in range(2):
                 pool.submit(Path("stale").read_text).result()
-                pool.submit(lambda: list(Path("data").glob("*"))).result()
+                pool.submit(os.path.exists, "data").result()
                 pool.submit(lambda: settings.DATA.with_name("beside").exists()).result()
                 pool.submit(Path(f"out{number}").write_text, "1").result()
                 assert "mirror=['missing']" in error_of(pool.submit(open, os.path.abspath("missing")).result)

@@ -734,6 +734,11 @@ class Dispatcher:
         for position, error in changed_inputs(chunk.function, chunk.tasks, outcomes):
             outcomes[position] = partial(OSError, error)
             self.note_failure(chunk.group, f"OSError: {error}", host)
+        if problem := self._files.error_of(host, files):
+            results = [position for position, outcome in outcomes.items() if isinstance(outcome, Pickle)]
+            outcomes |= dict.fromkeys(results, partial(FileNotFoundError, problem))
+            if results:
+                self.note_failure(chunk.group, f"FileNotFoundError: {problem}", host, len(results))
         if in_order and isinstance(in_order[0], Pickle):
             self._hosts.note_result(host, chunk.tasks[0])
         if files is not None:

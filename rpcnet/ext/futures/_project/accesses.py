@@ -72,6 +72,8 @@ class FileReport(NamedTuple):
     """From such a host too: the mirrored files that the worker still has open for writing."""
     appended: Sequence[str] = ()
     """The mirrored files that the chunk has opened for appending."""
+    absent: Sequence[Access] = ()
+    """The directories of the project that the chunk has tried to list, and that the host lacks."""
 
 
 def fingerprint(path: str, use: Use) -> object:

@@ -220,6 +220,10 @@ class ProjectFiles:
                 if callable(outcome):  # It is an exception.
                     outcomes[position] = partial(_with_note, outcome, note)
 
+    def error_of(self, host: str, report: FileReport | None) -> str:
+        """Return why the results of a host's chunk cannot be trusted; an empty string if they can."""
+        return self._strays.error_of(host, () if report is None else report.absent)
+
     def stop_sending(self, *, is_stopped: bool) -> None:
         """With ``is_stopped``, interrupt the transfer for cancelled tasks. Without it, allow transfers again."""
         if self.mirror is None:

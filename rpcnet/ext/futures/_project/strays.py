@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Iterable
 
 from rpcnet._hosts.project import Project, is_within
 
@@ -47,6 +48,23 @@ class Strays:
         * For an output directly in the project's directory, it is that directory. As an exception, this subject only
           covers the files directly in it, and not the whole project.
         """
+        self._errors: dict[str, str] = {}
+        """The result of :meth:`error_of` for each host that has one."""
+
+    def error_of(self, host: str, absent: Iterable[Access]) -> str:
+        """Return why the results of a host are wrong, if it has listed a directory that only the script has.
+
+        The error stays with the host, because its worker may have kept the empty listing, as in a module or a cache.
+        """
+        for access in absent:
+            # `exclude=` says that hosts do without a directory. The fingerprint of an empty directory is 0.
+            is_wanted = not self._project.excludes(access.name, is_directory=True)
+            if host not in self._errors and is_wanted and fingerprint(access.name, Use.LIST):
+                text = self._text(host, access, "which only the script's machine has")
+                if access.name != self._project.directory:
+                    text += f". If hosts can do without it, write exclude=[{self._project.shown(access.name)}]"
+                self._errors[host] = text
+        return self._errors.get(host, "")
 
     def check(self, report: FileReport) -> str:
         """Log warnings. Return a note that explains the report's ``FileNotFoundError``, or an empty string."""

@@ -14,8 +14,9 @@ fingerprint of the host's file, which the script then compares with its own file
 The rules of this file:
 
 * Watching changes no call of a task, and its own errors never reach a task.
-* It only leads to warnings, because a host may have data of its own. The exception is a task that has not found a
-  mirrored file under the script's absolute path. That task fails when it returns (``misses``).
+* It only leads to warnings, because a host may have data of its own. There are two exceptions. A task that has not
+  found a mirrored file under the script's absolute path fails when it returns (``misses``). And the script fails a task
+  that has listed a directory which only the script has, because ``glob`` and ``os.walk`` silently find nothing there.
 * Files are examined only when their chunk ends, so that a temporary file is not reported.
 * With a mirror, the same wrappers also run the hooks of ``announcer.py``, which tell the mirror what a task changes.
   Those hooks are needed even on a host that needs no watching.
@@ -51,10 +52,14 @@ _MAX_REPORTED = 1024
 """About how many accesses outside the mirror a process reports in its life."""
 _MAX_OUTSIDE = 64
 """The paths outside the project that a process reports for each kind of use."""
+_MAX_ABSENT = 1024
+"""The most missing directories that a chunk reports."""
 _SYSTEM = re.compile(r"^/(dev|etc|lib\w*|nix|opt|proc|run|snap|sys|usr|Library|System)(/|$)|/\.|/s?bin/|-packages")
 """Paths of the system, and the programs, settings and caches of libraries. These differ between any two machines."""
 _MACHINERY = frozenset({"importlib", "importlib_metadata", "pkg_resources", "pkgutil"})
 """The packages whose calls are ignored, because they list the directories of ``sys.path``."""
+_LISTING = frozenset({"scandir", "glob"})
+"""The functions behind the listings that hide a missing directory. ``os.listdir`` raises an error itself."""
 misses: list[str] = []
 """The error for the current task if it has missed a mirrored file. Raising it earlier would not help, because functions
 such as ``glob`` and ``exists`` would swallow it."""
@@ -94,6 +99,10 @@ class FileWatch:
         project_directory = self._project.directory
         self._starts_in_project = project_directory in host.shared and os.path.samefile(".", project_directory)
         """Whether the working directory is the script's own project directory."""
+        self._has_stand_in = not (host.tree or host.has_chosen_directory or os.path.isdir(project_directory))
+        """Whether the host lacks the project directory, so that the worker has started in some other directory."""
+        self._absent: set[Access] = set()
+        """The missing directories that the current chunk has tried to list."""
         self._calls: set[tuple[object, Use]] = set()
         """The paths and uses that the current chunk has passed to the wrapped functions."""
         self._accesses: list[Access] = []
@@ -123,6 +132,7 @@ class FileWatch:
             self._marker.begin()
         self._may_have_cut_files = False
         self._uses = 0
+        self._absent.clear()  # Between chunks, rpcnet itself searches the directories of `sys.path`.
         misses.clear()
         if self.is_needed:
             self.room = _CALLS_PER_CHUNK
@@ -145,6 +155,18 @@ class FileWatch:
             misses.append(f"the task has not found {access.path!r} on {self._host.host}; {paths.USE_THE_COPY}")
         if access not in self._reported:
             self._add(access)
+
+    def note_listing(self, given: Any) -> None:
+        """Note if the host lacks a directory that a task lists. Unlike :meth:`note`, this never pauses."""
+        if type(given) is int or len(self._absent) >= _MAX_ABSENT:
+            return
+        path = os.fsdecode(given) or "."
+        is_stand_in = self._has_stand_in and os.path.normpath(path) == "." and os.getcwd() == self._directory
+        if is_stand_in or not os.access(path, os.F_OK):
+            access = self._access(path, Use.LIST)
+            # A mirrored directory is only missing under the script's path, which `misses` reports.
+            if access is not None and access.area is Area.PROJECT and not self._project.mirrors(access.name):
+                self._absent.add(access)
 
     def _is_miss(self, access: Access) -> bool:
         """Return whether a task has used the script's path of a mirrored file, which only the tree has."""
@@ -239,8 +261,10 @@ class FileWatch:
         self._accesses = []
         self._missing = None
         self._calls.clear()
+        absent = list(self._absent)
         if self._marker is None or self.announcer is None:  # Either both are None, or neither.
-            return FileReport(self._host.host, self._examined(accesses), missing) if accesses or missing else None
+            report = FileReport(self._host.host, self._examined(accesses), missing, absent=absent)
+            return report if accesses or missing or absent else None
         outdated.set_copies({})
         # A host that works on the script's own files reports the mirrored files that the chunk has written.
         outputs = self.announcer.take_outputs()
@@ -248,7 +272,7 @@ class FileWatch:
         appended = self.announcer.take_appended()
         self._marker.note_open_files()
         self._marker.end(has_raised=self._may_have_cut_files)
-        return FileReport(self._host.host, self._examined(accesses), missing, outputs, left_open, appended)
+        return FileReport(self._host.host, self._examined(accesses), missing, outputs, left_open, appended, absent)
 
     def _examined(self, accesses: list[Access]) -> list[Access]:
         """Return the accesses to report, each with a fingerprint of its file's present state."""
@@ -324,7 +348,7 @@ def _wrap_functions(watch: FileWatch) -> None:
 
 def _globbed(path: Path, pattern: object, **_: object) -> tuple[Any, Use]:
     """Describe ``Path.glob`` as a listing of the directory before the first wildcard."""
-    return path / os.path.dirname(str(pattern).partition("*")[0]), Use.LIST
+    return path / os.path.dirname(re.split(r"[*?[]", str(pattern))[0]), Use.LIST
 
 
 class _Watched:
@@ -359,10 +383,13 @@ class _Watched:
         try:
             if self._hook is not None:
                 self._hook(*args, **kwargs)
-            if self._watch.room > 0 and self._describe is not None:
+            if (self._watch.room > 0 or self._name in _LISTING) and self._describe is not None:
                 caller = sys._getframe(1).f_globals["__name__"]  # noqa: SLF001 - documented
                 if caller.partition(".")[0] not in _MACHINERY:
-                    self._watch.note(*self._describe(*args, **kwargs))
+                    path, use = self._describe(*args, **kwargs)
+                    self._watch.note(path, use)
+                    if self._name in _LISTING:
+                        self._watch.note_listing(path)
         except TypeError, ValueError, LookupError, AttributeError, OSError:
             pass  # Watching must never fail a call. If the arguments are wrong, the real function raises.
         return self._function(*args, **kwargs)
