@@ -75,14 +75,15 @@ from . import packages
 from .code import collect_code, own_module_files
 from .host import Host, hosts_by_name, is_local
 from .keeper.environments import Installation
+from .keeper.frames import digest_of_variable
 from .keeper.main import ABANDONED_AFTER
 from .launcher import uses_ssh
 from .plan import Plan
 from .roster import NAME_TAG, Entry, HostState, Roster
 from .selection import checked_paths, find_project
-from .session import HostLost, Session
+from .session import HostLost, Session, VariablesDiffer
 from .tunnel import TunnelPort
-from .variables import Variables, hash_seed, named_in_program
+from .variables import Variables, hash_seed, initial_environment, named_in_program, set_by_program
 
 if TYPE_CHECKING:
     from .mirror.rounds import Mirror
@@ -127,6 +128,8 @@ def make_plan(
     installation = _installation(install, is_needed=is_remote)
     project = find_project((), exclude) if mirror is None else mirror.project
     code = collect_code(paths, project)
+    # Only an executor has a roster. The workers of `start_workers` import the script, and so set its variables too.
+    required = set_by_program(own_module_files(), initial_environment()) if is_remote and roster is not None else []
     return Plan(
         hosts=named,
         roster=roster,
@@ -148,6 +151,7 @@ def make_plan(
         imported=frozenset(packages.imported_names()),
         chosen_packages=packages.names_in(() if installation is None else installation.added),
         named_variables=named_in_program(own_module_files()) if is_remote else [],
+        required_variables={name: digest_of_variable(name) for name in required},
         hash_seed=hash_seed(),
         needs_same_python=needs_same_python,
     )
@@ -223,6 +227,8 @@ class _Record:
     """The latest record of its node. It stays when the host is lost, so None means that the host has never started."""
     problem: str = ""
     """Why the host does not run, as the rest of a sentence that begins with its name; empty unless it has failed."""
+    needs_variables: bool = False
+    """Whether that problem is a variable which the script has set. Only the user can solve that."""
     directory: str | None = None
     """The temporary directory of its last run, which the next run cleans up."""
     versions: dict[str, object] = attrs.field(factory=dict)
@@ -267,6 +273,7 @@ class _Hosts(ClientPorts):
         """Wait for the hosts that the client needs to open, and report on them.
 
         Raises:
+            ConfigError: a host lacks a variable that the script has set.
             NodeCrashed: none has started.
         """
         with trio.move_on_after(_NAME_AWAITED_AFTER):
@@ -283,6 +290,9 @@ class _Hosts(ClientPorts):
             remedy = "; with Host(wait=False), the others begin without them" if may_skip else ""
             log.warning("waiting for hosts that have not answered yet%s: %s", remedy, "\n".join(unanswered))
         await self._wait_for_hosts()
+        for host in self._records:
+            if host.needs_variables:
+                raise ConfigError(host.described)
         if all(host.node is None for host in self._records):
             raise NodeCrashed("no host has started:\n" + "\n".join(host.described for host in self._records))
         self._is_open = True
@@ -395,6 +405,7 @@ class _Hosts(ClientPorts):
                     nursery.start_soon(self._follow, host, session)
                     await session.run(login.close)  # When the host greets, `login.close` releases the semaphore.
         except* HostLost as group:
+            host.needs_variables = isinstance(_first(group), VariablesDiffer)
             self._lose(host, str(_first(group)))
         finally:
             if host.session is not None:

@@ -88,6 +88,8 @@ class Plan:
     """The packages whose versions ``install=[...]`` has set."""
     named_variables: list[str]
     """The environment variables of the script that its code names."""
+    required_variables: Mapping[str, str] = attrs.field(repr=False)
+    """The digests of the variables that the script has set itself. A host must have them, or name them in ``env``."""
     hash_seed: str
     """The ``PYTHONHASHSEED`` of all worker processes."""
     needs_same_python: bool

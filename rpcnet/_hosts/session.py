@@ -31,7 +31,7 @@ import shlex
 import signal
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import NoReturn
 
 import trio
@@ -52,6 +52,7 @@ from .mirror.link import Link, LinkClosed
 from .output import Output
 from .plan import Plan
 from .tunnel import Pipe, TunnelPort
+from .variables import remedy_for
 
 log = logging.getLogger("rpcnet.client")
 _MAX_FRAME_BYTES = 1 << 20
@@ -71,6 +72,10 @@ _MISSED_HEARTBEATS = 4
 
 class HostLost(Exception):
     """A host has not started, or has ended; the message continues a sentence that begins with its name."""
+
+
+class VariablesDiffer(HostLost):
+    """A host lacks the value that the script has given to an environment variable."""
 
 
 class Session:
@@ -315,7 +320,7 @@ class Session:
             predecessor=self.directory,
             places=list(self._touched),
             mirror=mirror,
-            variables=plan.named_variables,
+            variables=[*plan.named_variables, *plan.required_variables],
             hash_seed=plan.hash_seed,
             is_local=is_local(self._host),
             is_activated=launcher.is_activated(),
@@ -412,13 +417,24 @@ class Session:
                 shared = list(touched) if is_local(self._host) else sharing.proved(touched, json.loads(text))
             self._input.write(encode_frame(Kind.SHARING, json.dumps(shared).encode()))
         elif kind is Kind.READY:
+            digests: dict[str, object] = {}
             with contextlib.suppress(ValueError, TypeError, RecursionError):
-                # The keeper reports its packages, and the variables that it lacks. `Host(env=...)` sets some of those.
-                versions, missing = json.loads(text)
-                missing = set(missing).difference(self._host.env or ())
-                self.versions = dict(versions)
-                self.missing_variables = [name for name in self._plan.named_variables if name in missing]
+                self.versions, digests = map(dict, json.loads(text))  # of the host's packages and of its variables
+            self._check_variables(digests)
             self.is_ready.set()
+
+    def _check_variables(self, digests: Mapping[str, object]) -> None:
+        """Note the variables that the host lacks, and raise :class:`VariablesDiffer` if the script has set one."""
+        given = self._host.env or {}
+        self.missing_variables = [
+            name for name in self._plan.named_variables if name not in given and not digests.get(name)
+        ]
+        required = {} if is_local(self._host) else self._plan.required_variables
+        differing = [name for name, digest in required.items() if name not in given and digests.get(name) != digest]
+        if differing:
+            # The values are never sent unasked, because they may be secrets.
+            problem = f"would run tasks without the script's value of {', '.join(differing)}, which the script has set"
+            raise VariablesDiffer(f"{problem}; {remedy_for(differing)}")
 
     async def _count_silence(self) -> None:
         """Send a heartbeat in each tick, and raise :class:`HostLost` when the host has been silent for too long."""

@@ -352,7 +352,7 @@ def test_on_a_host_a_crash_or_a_timeout_fails_only_its_task_of_a_chunk():
     ("options", "problem"),
     [
         *(({"task_timeout": each}, "seconds above 0") for each in (0, "1", True, float("nan"))),
-        *(({"env": {"A": each}}, "must be a str") for each in (1, None, [], ["swordfish", 1], "swordfish\0")),
+        *(({"env": {"A": each}}, "must be a str") for each in (1, [None], [], ["swordfish", 1], "swordfish\0")),
         ({"env": ["A=swordfish"]}, "must be a dict"),
         ({"env": {"A=swordfish": ""}}, "each name"),
         ({"env": {"A": ["swordfish"], "B": ["1", "2"]}}, "same length"),
@@ -379,7 +379,7 @@ def test_a_fresh_login_gets_the_programs_of_its_python_and_a_warning_about_varia
     unblock = "import os, select; select.select([0], [], []); [os.set_blocking(n, False) for n in (0, 1)]; "
     command = ["env", "-i", f"PATH={os.defpath}", "SLURM_CPUS_PER_TASK=1", sys.executable, "-c"]
     login = Host("a", command=[*command, f"{unblock}os.execlp('sh', 'sh')"])
-    with ClusterExecutor(hosts=[login], env={"LAB_GIVEN": "1"}) as pool:
+    with ClusterExecutor(hosts=[login], env={"LAB_GIVEN": "1", "XDG_DATA_HOME": None}) as pool:  # conftest.py sets it
         assert (pool.submit(look).result(), pool._max_workers) == ((0, None, "1"), 1)
         assert pool.submit(bytes, 5 << 20).result() == bytes(5 << 20)
     assert re.findall(r"LAB_\w+|swordfish", caplog.text) == ["LAB_THRESHOLD"]

@@ -45,3 +45,24 @@ def test_every_way_to_list_a_missing_directory_is_noticed(run, listing):
         with ClusterExecutor(1, hosts=[far("m1")]) as pool:
             assert "only the script's machine has" in error_of(pool.submit(lambda: list({listing})).result)
     """)
+
+
+def test_a_variable_that_the_script_has_set_must_be_sent_or_declined(run, project):
+    write(project, {"tuning.py": "import os\nos.environ['OF_AN_IMPORT'] = '1'\n"})
+    program = """
+        import tuning
+        os.environ["DRY_RUN"] = os.environ["TOKEN"] = os.environ["FORWARDED"] = "swordfish"
+        login = Host("m1", command=["env", "-u", "TOKEN", "-u", "OF_AN_IMPORT", "-u", "INHERITED", "DRY_RUN=0"])
+        try:
+            ClusterExecutor(1, hosts=[login])
+        except rpcnet.ConfigError as error:
+            print(error, file=sys.stderr)
+        with ClusterExecutor(1, hosts=[login], env={"DRY_RUN": "1", "TOKEN": None}) as pool:
+            look = lambda: (os.getenv("DRY_RUN"), os.getenv("TOKEN"), os.getenv("INHERITED"))
+            assert pool.submit(look).result() == ("1", None, None)
+    """
+    error, *_ = (said := run(program, INHERITED="1")).splitlines()
+    assert error.startswith("m1 would run tasks without the script's value of DRY_RUN, TOKEN, which")
+    assert "env={'DRY_RUN': os.environ['DRY_RUN'], 'TOKEN': os.environ['TOKEN']}" in error
+    assert "env={'DRY_RUN': None, 'TOKEN': None}" in error
+    assert "swordfish" not in said

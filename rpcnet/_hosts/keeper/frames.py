@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import hashlib
+import os
 import struct
 import sys
 from collections.abc import Iterable
@@ -74,6 +76,12 @@ def encode_frame(kind: Kind, data: bytes = b"") -> bytes:
 def encode_datagrams(datagrams: Iterable[bytes]) -> list[bytes]:
     """Return the parts of the frames of some datagrams, which are not copied."""
     return [part for data in datagrams for part in (_HEADER.pack(Kind.DATAGRAM, len(data)), data)]
+
+
+def digest_of_variable(name: str) -> str:
+    """Return a digest of an environment variable, by which two machines compare it; empty if it is not set."""
+    value = os.environ.get(name)
+    return "" if value is None else hashlib.sha256(os.fsencode(f"{name}={value}")).hexdigest()
 
 
 def enlarge_pipe(descriptor: int) -> None:

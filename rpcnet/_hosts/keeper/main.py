@@ -58,6 +58,7 @@ from .frames import (
     FrameReader,
     Kind,
     Step,
+    digest_of_variable,
     encode_datagrams,
     encode_frame,
     enlarge_pipe,
@@ -96,7 +97,7 @@ class Settings(NamedTuple):
     mirror: tuple[Any, ...] | None
     """The fields of :class:`MirrorSettings`; None without ``mirror=``."""
     variables: list[str]
-    """Names of environment variables. The keeper reports which of them are not set on the host."""
+    """Names of environment variables. The keeper reports the digests of their values on the host."""
     hash_seed: str
     """The ``PYTHONHASHSEED`` that all hosts of the script share."""
     is_local: bool
@@ -271,11 +272,11 @@ class Keeper:
         # has the script's directories that the host has too, and `tree` is the directory with the mirror's copies.
         node, report = self._start_node(python, directory, settings.node + pickle.dumps((shared, tree)))
         versions = installed_versions([] if settings.installation is None else _packages_of(python))
-        missing = [name for name in settings.variables if name not in os.environ]
+        digests = {name: digest_of_variable(name) for name in settings.variables}
         del settings  # frees the archive of the code
         self._socket.connect(_socket_of(node, report))
         self._start(self._send_datagrams)
-        self._send(Kind.READY, json.dumps([versions, missing]))
+        self._send(Kind.READY, json.dumps([versions, digests]))
         self._end(f"has lost its node ({_status(node.wait())})")
 
     def _find_shared(self, places: list[str]) -> list[str]:

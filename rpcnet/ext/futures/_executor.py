@@ -106,10 +106,11 @@ class ClusterExecutor(Executor):
             killed, even if the task holds the GIL. The initializer, loading the task and pickling its result do not
             count. The error lacks the stack if the task has used ``faulthandler.dump_traceback_later``, as pytest does.
         env: further environment variables of the processes. A list as the value of a variable has one entry for each
-            process, and so also sets the number of processes.
+            process, and so also sets the number of processes. None says that hosts do without the script's value.
 
     Raises:
-        ConfigError: an argument is wrong, or this is Windows. It is a ``ValueError``.
+        ConfigError: an argument is wrong, a host lacks an environment variable that the script has set, or this is
+            Windows. It is a ``ValueError``.
         NodeCrashed: no host could start; the message says why.
         OSError: the outputs of an earlier run cannot be fetched from a mirror.
         TypeError: the initializer is not callable.
