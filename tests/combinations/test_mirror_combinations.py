@@ -63,6 +63,7 @@ def mirrored(request, tmp_path_factory):
         patch.setenv("XDG_CACHE_HOME", str(far))
         hosts = [Host(name, command=["env"], directory=far) for name in "ab"]
         pool = ClusterExecutor(1, hosts=hosts, mirror=[Path()], **options)
+        pool.submit(int).result()  # The directory must not change before the first task.
     with pool:
         yield pool, project
 

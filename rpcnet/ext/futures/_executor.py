@@ -48,6 +48,7 @@ from ._project.files import ProjectFiles
 from ._script.generators import GeneratorCopies
 from ._script.initializers import pickled_initializer
 from ._script.picklers import TaskPickler
+from ._script.start import Start
 from ._script.streams import CallSeeds, TaskSeeds
 from ._script.type_hints import despite_annotations
 from ._service import Grant, Tasks
@@ -144,16 +145,16 @@ class ClusterExecutor(Executor):
         grant = Grant(pickled, task_timeout)
         self._latest_long_task: Callable[[], Submission | None] = lambda: None
         """A weak reference to the latest task with a long pickle; see :meth:`_pickle`. At first it returns None."""
+        variables = Variables(env)
+        self._start = Start(variables.values, has_hosts=hosts is not None)
 
-        # Start the workers.
-        # `project` describes the script's directories. Without hosts, nothing is copied or mirrored, so it is only a
-        # placeholder.
+        # Start the workers. `project` describes the script's directories; without hosts, it is only a placeholder.
         project = Project("/") if hosts is None else find_project(mirror, exclude, translate_text=translate_text)
         files = ProjectFiles(project, idempotent=idempotent)  # Mirrors the project's files.
         roster = Roster()  # Follows the states of the hosts.
         for_hosts = {"install": install, "include": include, "exclude": project.exclude, "mirror": files.mirror}
         with files.abandoned_on_error():  # After an error, this ends the threads of the mirror.
-            cluster = self._start_workers(max_workers, grant, Variables(env), hosts, {**for_hosts, "roster": roster})
+            cluster = self._start_workers(max_workers, grant, variables, hosts, {**for_hosts, "roster": roster})
 
         # Start the dispatcher, which closes the client from then on.
         try:
@@ -409,6 +410,8 @@ class ClusterExecutor(Executor):
     def _check_open(self) -> None:
         _check_not_exiting()
         self._dispatcher.check_open()
+        self._start.note_task()
+        self._dispatcher.script.start = self._start.changes
 
 
 def _checked_count(name: str, value: Any, most: float = math.inf) -> int | None:

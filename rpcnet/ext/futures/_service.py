@@ -203,6 +203,8 @@ class Tasks:
             prepare_exit()
             before = copy_context()
             chunk.stage = Stage.LOADING_INITIALIZER
+            if (header := chunk.limits.surroundings) and header.start:
+                header.start.apply()
             initializer = with_complete_classes(Initializer, self._grant.initializer.reveal(), self._adopter)
             chunk.stage = Stage.INITIALIZING
             initializer.run()
@@ -274,7 +276,7 @@ class _RunningChunk:
     def open(self, parts: list[memoryview]) -> None:
         self._tasks, self.limits = unpack(parts)
         if self.limits.surroundings is not None:
-            changes, self._replaced_globals = self.limits.surroundings
+            changes, self._replaced_globals, _ = self.limits.surroundings
             if changes is not None:
                 self.settings = self._tasks[: len(changes.settings)]
                 self._tasks = self._tasks[len(changes.settings) :]

@@ -351,3 +351,42 @@ def test_an_endless_thread_is_named_and_ctrl_c_ends_the_wait_for_it(tmp_path, op
         process.send_signal(signal.SIGINT)
         assert "KeyboardInterrupt" in process.communicate(timeout=LIMIT)[1]
     assert not is_alive(worker)
+
+
+CHANGES_BEFORE_THE_FIRST_TASK = """
+import os, rpcnet
+from rpcnet.ext.futures import ClusterExecutor
+
+def note():
+    global directory
+    directory = os.path.basename(os.getcwd())
+
+def look():
+    return directory, *map(os.getenv, ["MODE", "REMOVED", "GIVEN"])
+
+os.mkdir("run")
+os.environ["REMOVED"] = "1"
+with ClusterExecutor(1, initializer=note, max_tasks_per_child=1, env={"GIVEN": "env"}, %s) as pool:
+    os.environ["MODE"] = os.environ["GIVEN"] = "final"
+    del os.environ["REMOVED"]
+    os.chdir("run")
+    for _ in "ab":
+        try:
+            print(*pool.submit(look).result())
+            os.environ["MODE"] = "too late"
+        except rpcnet.ConfigError as error:
+            print(error)
+        os.chdir(os.path.dirname(__file__))
+"""
+
+
+@pytest.mark.slow
+def test_workers_and_their_successors_have_the_variables_and_the_directory_of_the_first_task(tmp_path):
+    assert output_of(tmp_path, CHANGES_BEFORE_THE_FIRST_TASK % "")[0] == ["run final None env"] * 2
+
+
+@pytest.mark.slow
+def test_with_hosts_such_changes_before_the_first_task_are_refused(tmp_path):
+    directory, variable = output_of(tmp_path, CHANGES_BEFORE_THE_FIRST_TASK % "hosts=['localhost']")[0]
+    assert "call os.chdir before you create the executor" in directory
+    assert variable.startswith("the script has set MODE since it has started its hosts")

@@ -12,6 +12,7 @@ from . import program
 from .functions import is_mutable
 from .picklers import Contents
 from .scopes import MAIN
+from .start import StartChanges
 from .streams import CommonGenerators
 
 
@@ -22,6 +23,7 @@ class Header(NamedTuple):
     """The settings and plugins of the script's own modules."""
     replaced_globals: tuple[str, ...]
     """The initializer's globals to which the script has assigned another object since; see ``stored.py``."""
+    start: StartChanges | None = None
 
 
 class Surroundings(NamedTuple):
@@ -45,6 +47,8 @@ class ScriptState:
 
     def __init__(self, initializer: Contents) -> None:
         self.generators = CommonGenerators(initializer.generators)
+        self.start: StartChanges | None = None
+        """What the script has changed in its process before the first task. The executor sets this."""
         self._settings = Settings(initializer)
         variables = program.variables_of(MAIN)
         self._globals = {name: variables[name] for name in initializer.globals if is_mutable(variables.get(name))}
@@ -59,4 +63,5 @@ class ScriptState:
         changes, pickles, modules = self._settings.of(contents, in_files=in_files)
         variables = program.variables_of(MAIN)
         replaced = tuple(name for name, value in self._globals.items() if variables.get(name) is not value)
-        return Surroundings(Header(changes, replaced) if changes or replaced else None, pickles, frozenset(modules))
+        header = Header(changes, replaced, self.start)
+        return Surroundings(header if any(header) else None, pickles, frozenset(modules))
