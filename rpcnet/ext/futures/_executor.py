@@ -25,7 +25,8 @@ from concurrent.futures import Executor, Future
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from rpcnet._assembly.local_pool import LocalPool, check_may_start
+from rpcnet._assembly.local_pool import check_may_start
+from rpcnet._hosts.executor_pool import ExecutorPool
 from rpcnet._hosts.host import Host
 from rpcnet._hosts.project import Project
 from rpcnet._hosts.roster import Roster
@@ -47,6 +48,7 @@ from ._project.files import ProjectFiles
 from ._script.generators import GeneratorCopies
 from ._script.initializers import pickled_initializer
 from ._script.picklers import TaskPickler
+from ._script.start import Start
 from ._script.streams import CallSeeds, TaskSeeds
 from ._script.type_hints import despite_annotations
 from ._service import Grant, Tasks
@@ -96,7 +98,7 @@ class ClusterExecutor(Executor):
         initargs: the arguments of the initializer.
         max_tasks_per_child: the number of tasks after which a process is replaced. A chunk of tasks counts as one task,
             so ``map`` then sends each task by itself, unless it has a ``chunksize``. The new process only gets a task
-            when the old process has exited, or was killed after 10 s.
+            when the old process has exited.
         idempotent: whether a task may run again if its process is lost. Otherwise it fails with :class:`WorkerLost`.
             If this is true, a task that raises ``OSError`` or ``ImportError`` also runs once more, on another host.
         keep_globals: whether a worker loads each function once, and keeps it with its globals, including what tasks
@@ -105,10 +107,11 @@ class ClusterExecutor(Executor):
             killed, even if the task holds the GIL. The initializer, loading the task and pickling its result do not
             count. The error lacks the stack if the task has used ``faulthandler.dump_traceback_later``, as pytest does.
         env: further environment variables of the processes. A list as the value of a variable has one entry for each
-            process, and so also sets the number of processes.
+            process, and so also sets the number of processes. None says that hosts do without the script's value.
 
     Raises:
-        ConfigError: an argument is wrong, or this is Windows. It is a ``ValueError``.
+        ConfigError: an argument is wrong, a host lacks an environment variable that the script has set, or this is
+            Windows. It is a ``ValueError``.
         NodeCrashed: no host could start; the message says why.
         OSError: the outputs of an earlier run cannot be fetched from a mirror.
         TypeError: the initializer is not callable.
@@ -142,16 +145,16 @@ class ClusterExecutor(Executor):
         grant = Grant(pickled, task_timeout)
         self._latest_long_task: Callable[[], Submission | None] = lambda: None
         """A weak reference to the latest task with a long pickle; see :meth:`_pickle`. At first it returns None."""
+        variables = Variables(env)
+        self._start = Start(variables.values, has_hosts=hosts is not None)
 
-        # Start the workers.
-        # `project` describes the script's directories. Without hosts, nothing is copied or mirrored, so it is only a
-        # placeholder.
+        # Start the workers. `project` describes the script's directories; without hosts, it is only a placeholder.
         project = Project("/") if hosts is None else find_project(mirror, exclude, translate_text=translate_text)
         files = ProjectFiles(project, idempotent=idempotent)  # Mirrors the project's files.
         roster = Roster()  # Follows the states of the hosts.
         for_hosts = {"install": install, "include": include, "exclude": project.exclude, "mirror": files.mirror}
         with files.abandoned_on_error():  # After an error, this ends the threads of the mirror.
-            cluster = self._start_workers(max_workers, grant, Variables(env), hosts, {**for_hosts, "roster": roster})
+            cluster = self._start_workers(max_workers, grant, variables, hosts, {**for_hosts, "roster": roster})
 
         # Start the dispatcher, which closes the client from then on.
         try:
@@ -186,7 +189,7 @@ class ClusterExecutor(Executor):
     ) -> ClusterClient:
         """Start the worker processes, on this machine or on ``hosts``, and return the client that calls them."""
         check_may_start()
-        pool = LocalPool(
+        pool = ExecutorPool(
             (Tasks,),
             workers=workers or variables.workers or "auto",
             arguments={"grant": grant},
@@ -281,8 +284,9 @@ class ClusterExecutor(Executor):
             pickled = despite_annotations(self._pickle, group, fn, args, kwargs)
             group.surroundings = self._dispatcher.surroundings(group.contents)
         except Exception as error:  # noqa: BLE001 - pickling runs code of the application
-            error.add_note("the function or the arguments of the task cannot be pickled")
-            explain_pickling(error, group.contents)
+            if not isinstance(error, ConfigError):  # That error explains itself.
+                error.add_note("the function or the arguments of the task cannot be pickled")
+                explain_pickling(error, group.contents)
             self._dispatcher.note_failure(group, summary_of(error))
             future.set_exception(error)
         else:
@@ -369,8 +373,8 @@ class ClusterExecutor(Executor):
         """Refuse further tasks, and end the workers after the last one.
 
         Args:
-            wait: whether to wait until the workers have ended. Otherwise the program waits for that when it ends.
-                A call by the garbage collector, as through a ``__del__``, never waits.
+            wait: whether to wait until the workers have ended, and with them the threads of their tasks. Otherwise the
+                program waits for that when it ends. A call by the garbage collector, as in a ``__del__``, never waits.
             cancel_futures: whether to cancel the tasks that have not been sent.
 
         Raises:
@@ -406,6 +410,8 @@ class ClusterExecutor(Executor):
     def _check_open(self) -> None:
         _check_not_exiting()
         self._dispatcher.check_open()
+        self._start.note_task()
+        self._dispatcher.script.start = self._start.changes
 
 
 def _checked_count(name: str, value: Any, most: float = math.inf) -> int | None:

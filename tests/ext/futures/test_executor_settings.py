@@ -118,3 +118,171 @@ def test_only_the_jobs_of_joblib_write_to_a_memmap_in_a_setting(tmp_path):
     (tmp_path / "config.py").write_text("OUTPUT = None\n")
     (tmp_path / "script.py").write_text(WITH_MEMMAP)
     assert subprocess.check_output([sys.executable, "script.py"], cwd=tmp_path, text=True) == "[1 1 0]\n"
+
+
+def output_of(directory, **files):
+    for name, text in files.items():
+        (directory / f"{name}.py").write_text(text)
+    return subprocess.check_output([sys.executable, "script.py"], cwd=directory, text=True).splitlines()
+
+
+OWN_VALUES = """
+import os
+DIRECT = CALLED = NESTED = IMPORTED = EARLY = LATE = os.getenv("GPU")
+OPTIONS = dict(gpu=DIRECT)
+
+def use_cpu():
+    global CALLED
+    CALLED = None
+
+def configure(cpu):
+    global NESTED
+    if cpu:
+        NESTED = None
+
+def prepare(cpu):
+    global EARLY
+    if cpu:
+        EARLY = None
+
+def read():
+    return DIRECT, CALLED, NESTED, OPTIONS["gpu"], IMPORTED, EARLY, LATE
+"""
+WITH_OPTIONS = """
+import config
+config.prepare(True)
+from rpcnet.ext.futures import ClusterExecutor
+import options
+
+def apply(cpu):
+    if cpu:
+        config.DIRECT = None
+        config.use_cpu()
+        config.OPTIONS["gpu"] = None
+    config.configure(cpu)
+    config.prepare(False)
+
+with ClusterExecutor(env={"GPU": ["0"]}) as pool:
+    for cpu in False, True:
+        apply(cpu)
+        print(*pool.submit(config.read).result())
+    (
+        config
+    ).LATE = None
+    print(*pool.submit(config.read).result())
+"""
+
+
+def test_only_the_assignments_that_have_run_override_the_values_of_a_worker(tmp_path):
+    options = "import sys, config\nif '--cpu' in sys.argv:\n    config.IMPORTED = None\n"
+    output = output_of(tmp_path, config=OWN_VALUES, options=options, script=WITH_OPTIONS)
+    assert output == ["0 0 0 0 0 None 0", "None None None None 0 None 0", "None None None None 0 None None"]
+
+
+EDITED = """
+from pathlib import Path
+from rpcnet.ext.futures import ClusterExecutor
+import config
+config.DIRECT = None
+Path(__file__).write_text(20 * "\\n" + Path(__file__).read_text())
+with ClusterExecutor(env={"GPU": ["0"]}) as pool:
+    print(pool.submit(config.read).result()[0])
+"""
+
+
+def test_an_assignment_still_counts_after_an_edit_has_moved_its_line(tmp_path):
+    assert output_of(tmp_path, config=OWN_VALUES, script=EDITED) == ["None"]
+
+
+UNITS = """
+import dataclasses
+
+class System:
+    def __init__(self, name):
+        self.name = name
+
+@dataclasses.dataclass
+class Paper:
+    width: int
+
+Paper.A4 = Paper(210)
+METRIC, IMPERIAL, CUSTOM = System("metric"), System("imperial"), System("custom")
+AUTO, OFF = object(), object()
+UNITS, MODE, PAPER = METRIC, OFF, None
+ORDER = []
+LENGTHS = {METRIC: "km", IMPERIAL: "miles"}
+
+def read():
+    return LENGTHS.get(UNITS, UNITS.name), [LENGTHS[system] for system in ORDER], MODE is AUTO, PAPER is Paper.A4
+"""
+WITH_CONSTANTS = """
+from rpcnet.ext.futures import ClusterExecutor
+import units
+
+def rename(system, name):
+    system.name = name
+
+def compare():
+    print(pool.submit(units.read).result() == units.read() or units.read())
+
+with ClusterExecutor(1) as pool:
+    units.UNITS, units.MODE, units.PAPER = units.IMPERIAL, units.AUTO, units.Paper.A4
+    units.ORDER.extend([units.IMPERIAL, units.METRIC])
+    compare()
+    units.UNITS, units.MODE = units.CUSTOM, units.OFF
+    for name in "custom", "nautical":
+        rename(units.CUSTOM, name)
+        compare()
+"""
+
+
+def test_a_setting_is_the_constant_of_its_worker_unless_the_script_has_changed_that_constant(tmp_path):
+    assert output_of(tmp_path, units=UNITS, script=WITH_CONSTANTS) == ["True"] * 3
+
+
+ROUTES = """
+import collections, types
+import config
+
+def inner():
+    return config.INNER
+
+def proxied():
+    return config.PROXIED
+
+TABLE = {"group": [("name", inner)]}
+PROXY = types.MappingProxyType({"name": proxied})
+
+def read():
+    import unloaded
+    return TABLE["group"][0][1](), PROXY["name"](), unloaded.read()
+"""
+LAZY_ROUTES = """
+lazy import config
+lazy import unloaded
+lazy from config import INNER
+
+def proxied():
+    return config.PROXIED
+
+TABLE = frozendict(name=proxied)
+
+def read():
+    return INNER, TABLE["name"](), unloaded.read()
+"""
+WITH_ROUTES = """
+import sys
+import config, routes
+from rpcnet.ext.futures import ClusterExecutor
+config.INNER, config.PROXIED, config.UNLOADED = 1, 2, 3
+with ClusterExecutor(1) as pool:
+    print(*pool.submit(routes.read).result(), "unloaded" in sys.modules)
+"""
+needs_lazy_imports = pytest.mark.skipif(sys.version_info < (3, 15), reason="needs lazy imports and frozendict")
+
+
+@pytest.mark.parametrize("routes", [ROUTES, pytest.param(LAZY_ROUTES, marks=needs_lazy_imports)], ids=["plain", "lazy"])
+def test_settings_are_found_behind_containers_and_behind_modules_that_the_script_never_loads(tmp_path, routes):
+    config = "INNER = PROXIED = UNLOADED = 0\n"
+    unloaded = "from config import UNLOADED\ndef read():\n    return UNLOADED\n"
+    assert output_of(tmp_path, config=config, unloaded=unloaded, routes=routes, script=WITH_ROUTES) == ["1 2 3 False"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from concurrent.futures import Executor
 from contextlib import suppress
 from functools import lru_cache
@@ -11,6 +12,7 @@ from types import CodeType
 from typing import Any, NamedTuple
 
 from rpcnet._core.codec.shared_parts import SHARED_BYTES
+from rpcnet.errors import ConfigError
 from rpcnet.ext.futures._pickles import Pickle, digest_of
 from rpcnet.ext.futures._script import generators, program, streams
 from rpcnet.ext.futures._script.names import imports_in, names_in
@@ -20,6 +22,7 @@ from rpcnet.ext.futures._script.scopes import MAIN
 from rpcnet.ext.futures._script.type_hints import despite_annotations
 from rpcnet.ext.futures._warnings.watches import Default
 
+from . import constants
 from .uses import Code, Place, Uses, Variable, Writer
 from .writes import MISSING, absolute_name
 
@@ -41,6 +44,8 @@ class Setting(NamedTuple):
     """Whether the variable belongs to the initializer from now on."""
     path: bytes = b""
     """The result of :func:`described_path` for the value."""
+    is_constant: bool = False
+    """Whether the value is not assigned, but only named by the pickle of a later setting; see ``constants.py``."""
 
 
 class Changes(NamedTuple):
@@ -52,10 +57,33 @@ class Changes(NamedTuple):
     """The random generators of modules, each with its serial."""
     unsent: tuple[Default, ...] = ()
     """The variables that differ in the script, but cannot be sent. A worker reports those that have their default."""
+    drawn_once: tuple[tuple[int, Place], ...] = ()
+    """The random generators that get no streams, each with its serial; see ``draws.py``."""
 
 
 class _ValuePickler(TaskPickler):
-    """Pickles the value of a setting. Like a global, it is no argument, so its random generators get streams."""
+    """Pickles the value of a setting. Like a global, it is no argument, so its random generators get streams.
+
+    Args:
+        known_constants: the places of the objects that are only named, by their ``id``.
+    """
+
+    def __init__(
+        self, contents: Contents, known_constants: Mapping[int, Place] = {}, *, in_files: bool = False
+    ) -> None:
+        super().__init__(contents, in_files=in_files)
+        self._known_constants = known_constants
+        self.constants: dict[Place, Pickle] = {}
+        """The pickles of the constants that the value has named."""
+
+    def reducer_override(self, value: Any) -> Any:
+        place = self._known_constants.get(id(value))
+        if place is not None and place.value() is value:
+            pickled = _ValuePickler(self.contents, in_files=self.in_files).pickled(value)
+            if pickled.size < SHARED_BYTES:  # A larger object is data, which would take long to compare.
+                self.constants[place] = pickled
+                return constants.constant_at, (place,)
+        return super().reducer_override(value)
 
     def pickled(self, value: object) -> Pickle:
         self._open_definitions.append(None)
@@ -93,7 +121,7 @@ class Settings:
         initializer = self._code_of(self._initializer)
         by_value = tasks.by_value | initializer.by_value
         imported = tasks.imported + initializer.imported
-        if not imported and not any(map(_needs_search, by_value)):
+        if not imported and not contents.generators and not any(map(_needs_search, by_value)):
             return None
         key = frozenset(map(id, imported)), by_value, id(sys.modules.get(MAIN)), len(program.cells())
         if (uses := self._uses.get(key)) is None or uses.is_outdated():
@@ -115,7 +143,17 @@ class Settings:
 
 def _needs_search(code: CodeType) -> bool:
     """Return whether a function of the script depends on other definitions without having them as globals."""
-    return _lists_subclasses(code) or any(program.is_own(absolute_name(name, MAIN)) for name in imports_in(code))
+    return _lists_subclasses(code) or any(_is_own_import(absolute_name(name, MAIN)) for name in imports_in(code))
+
+
+def _is_own_import(module: str) -> bool:
+    return program.is_own(module) if module in sys.modules else _is_own_unloaded(module)
+
+
+@lru_cache(maxsize=1024)
+def _is_own_unloaded(module: str) -> bool:
+    spec = program.find_unloaded(module)
+    return spec is not None and program.is_own_file(spec.origin)
 
 
 @lru_cache(maxsize=1024)
@@ -124,6 +162,8 @@ def _lists_subclasses(code: CodeType) -> bool:
 
 
 def _collect(uses: Uses, contents: Contents, *, in_files: bool, is_initializer: bool) -> tuple[Changes, list[Pickle]]:
+    if uses.draws.error:
+        raise ConfigError(uses.draws.error)
     settings: list[Setting] = []
     pickles: list[Pickle] = []
     unsent: list[Default] = []
@@ -138,11 +178,19 @@ def _collect(uses: Uses, contents: Contents, *, in_files: bool, is_initializer: 
             continue
         if issubclass(type(value), Executor):
             continue  # A pool belongs to its process. It is only reached through the code that submits the tasks.
-        pickled = _pickled(variable, value, contents, in_files=in_files)
+        pickler = _ValuePickler(contents, _constants_of(uses), in_files=in_files)
+        pickled = _pickled(variable, value, pickler)
         # An initializer that assigns to a large variable loads that value itself.
         if pickled is not None and not (is_final and pickled.size >= SHARED_BYTES):
-            pickles.append(pickled)
             digest = digest_of(pickled)
+            for constant, content in pickler.constants.items():
+                pickles.append(content)
+                is_early = variable.precedes_imports
+                settings.append(
+                    Setting(constant, digest_of(content) + b"constant", precedes_imports=is_early, is_constant=True)
+                )
+                digest += settings[-1].digest  # A worker must load the value again if its constant has changed.
+            pickles.append(pickled)
             path = described_path(value)
             settings.append(Setting(place, digest, variable.is_in_place, variable.precedes_imports, is_final, path))
         elif variable.default is not MISSING and variable.default != {} and not is_final:  # `{}` is likely a cache.
@@ -155,7 +203,16 @@ def _collect(uses: Uses, contents: Contents, *, in_files: bool, is_initializer: 
             serial = streams.serial_of(generator)
             contents.generators[serial] = generator
             streamed[serial] = place
-    return Changes(tuple(uses.plugins), tuple(settings), tuple(streamed.items()), tuple(unsent)), pickles
+    places = [Place(module, (name,)) for module, name in uses.draws.drawn_once]
+    drawn_once = tuple((streams.serial_of(place.value()), place) for place in places)
+    return Changes(tuple(uses.plugins), tuple(settings), tuple(streamed.items()), tuple(unsent), drawn_once), pickles
+
+
+def _constants_of(uses: Uses) -> dict[int, Place]:
+    if uses.constants is None:
+        settings = {variable.place for variable in uses.variables}
+        uses.constants = constants.find(uses.modules, uses.classes, settings)
+    return uses.constants
 
 
 def described_path(value: Any, *, below: str = "") -> bytes:
@@ -187,7 +244,7 @@ def _equals(value: object, default: object) -> bool:
     return False
 
 
-def _pickled(variable: Variable, value: Any, contents: Contents, *, in_files: bool) -> Pickle | None:
+def _pickled(variable: Variable, value: Any, pickler: _ValuePickler) -> Pickle | None:
     """Return the pickle of a setting; None if the variable is left to the workers.
 
     Raises:
@@ -198,7 +255,7 @@ def _pickled(variable: Variable, value: Any, contents: Contents, *, in_files: bo
     if variable.is_in_place and getattr(value, "__code__", None) is SINGLE_DISPATCH_CODE:
         value = dict(value.registry)
     try:
-        return despite_annotations(_ValuePickler(contents, in_files=in_files).pickled, value)
+        return despite_annotations(pickler.pickled, value)
     except Exception as error:
         if not variable.is_needed:
             return None

@@ -6,10 +6,12 @@ The search starts at the objects that a task's pickles import, and never enters 
     a module            those of its variables whose names the code uses
     a function          its module, its closure, the function that it wraps, and the modules that it imports
     a class             its bases and its members
-    a container         the functions, classes and instances of own classes in it
+    a container         the functions, classes and instances of own classes in it, or in its inner containers
+    an import           its module. If the script has not loaded that module: the names and imports in its source
     any other object    its class, and those of its attributes whose names the code uses
 
-What becomes of a variable depends on who writes to it. The first row that applies decides::
+What becomes of a variable depends on who writes to it. The first row that applies decides. A statement of the script
+or of an import only counts if it may have run::
 
     who writes to it                                    the variable is
     the initializer                                     left to the initializer, which starts from the script's value
@@ -23,15 +25,17 @@ What becomes of a variable depends on who writes to it. The first row that appli
 
 from __future__ import annotations
 
+import builtins
 import enum
 import sys
-from collections import OrderedDict, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections import ChainMap, OrderedDict, defaultdict, deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property, partial
+from importlib.util import resolve_name
 from itertools import islice
 from pathlib import PurePath
-from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from types import CodeType, FunctionType, MappingProxyType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
 from rpcnet.ext.futures._script import program, streams
@@ -41,13 +45,19 @@ from rpcnet.ext.futures._script.names import imports_in, names_in
 from rpcnet.ext.futures._script.reducers import SINGLE_DISPATCH_CODE
 from rpcnet.ext.futures._script.scopes import MAIN
 
-from .source import Action, Body
-from .writes import MISSING, Sources, Writes, absolute_name, attribute_of, is_container
+from .draws import Draws, Verdict, judge
+from .source import Action, Body, source_of, source_of_unloaded
+from .writes import MISSING, ExecutedWrites, Sources, Writes, absolute_name, attribute_of, is_container, lazy_import_of
 
 _MAX_SEARCHED = 20_000
 """The most objects that one search visits."""
 _MAX_ITEMS = 256
 """How many items of a container are searched."""
+_MAX_NESTED_ITEMS = 4 * _MAX_ITEMS
+"""About how many items are searched in a container together with the containers inside it."""
+_FROZENDICT: type = getattr(builtins, "frozendict", dict)  # Python 3.14 lacks it.
+_MAPPINGS = (dict, _FROZENDICT, defaultdict, OrderedDict, ChainMap, MappingProxyType)
+_CONTAINERS = (*_MAPPINGS, list, tuple, set, frozenset, deque)
 _DESCRIPTORS = (classmethod, staticmethod, property, cached_property)
 _COMPUTED_NAMES = frozenset({"getattr", "vars", "globals", "__dict__"})
 """Code with one of these names may use any variable of a module that it has as a value."""
@@ -106,6 +116,15 @@ class Code(NamedTuple):
     by_value: frozenset[CodeType]
 
 
+class _Writers(NamedTuple):
+    """What each kind of code writes to."""
+
+    script: _ScriptWrites
+    initializer: Writes
+    tasks: Writes
+    imports: _ImportWrites
+
+
 class Uses:
     """One search for what some tasks use. The constructor does the search."""
 
@@ -115,6 +134,7 @@ class Uses:
         reach = _Reach()
         reach.add_code(initializer)
         by_initializer = reach.writes(sources)
+        initializer_draws = reach.draws(sources)
         reach.add_code(tasks)
         script = _ScriptWrites(sources, tasks.by_value | initializer.by_value)
         late_names = _add_late_modules(reach, sources, script.anywhere.first_line)
@@ -123,6 +143,7 @@ class Uses:
         by_imports = _ImportWrites(sources, reach, by_tasks)
 
         self._sizes = [(attributes, len(attributes)) for attributes in reach.dictionaries()]
+        self._script_writes = script.anywhere
         self._reached = set(reach.objects)
         self._script_globals = set(program.variables_of(MAIN))
         self._module_count = len(sys.modules)
@@ -134,18 +155,31 @@ class Uses:
         """The variables that hold a random generator."""
         self.plugins = by_imports.plugins
         """The modules whose import writes to a variable that the tasks use."""
+        self.constants: dict[int, Place] | None = None
+        """Caches the result of ``constants.find``."""
         self.classes = reach.classes
         self.lists_subclasses = "__subclasses__" in reach.names
+        self.draws = Verdict()
+        """Says which generators get no streams."""
+        values = [*(value for _, _, value in reach.variables()), *program.variables_of(MAIN).copy().values()]
+        if any(streams.is_generator(type(value)) for value in values):
+            self.draws = judge(sources, reach.draws(sources), initializer_draws, reach.modules)
+        self._add_variables(sources, reach, _Writers(script, by_initializer, by_tasks, by_imports), late_names)
+
+    def _add_variables(self, sources: Sources, reach: _Reach, writers: _Writers, late_names: set[str]) -> None:
+        """Apply the second table at the top of this file to each variable that the tasks may use."""
+        script, by_initializer, by_tasks, by_imports = writers
         for place, owner, value in reach.variables():
             name = place.path[-1]
+            has_streams = streams.is_generator(type(value)) and (place.module, *place.path) not in self.draws.drawn_once
             default = sources[place.module].literals.get(name, MISSING) if len(place.path) == 1 else MISSING
             is_written_by_tasks = by_tasks.touches(owner, name, value)
             is_initialized = by_initializer.touches(owner, name, value)
-            if streams.is_generator(type(value)) and not is_initialized:
+            if has_streams and not is_initialized:
                 self.generators.append(place)
-            if _sets(script.in_statements, owner, name, value):
+            if _sets(script.in_statements, owner, name, value, has_streams=has_streams):
                 writer = Writer.INITIALIZER if is_initialized else Writer.STATEMENT
-            elif _sets(script.anywhere, owner, name, value) and not is_written_by_tasks:
+            elif _sets(script.anywhere, owner, name, value, has_streams=has_streams) and not is_written_by_tasks:
                 writer = Writer.FUNCTION
             elif place in by_imports.settings and not is_initialized:
                 writer = Writer.UNKNOWN
@@ -165,7 +199,9 @@ class Uses:
             self.variables.append(Variable(place, writer, default, is_in_place, is_needed, name in late_names))
 
     def is_outdated(self) -> bool:
-        """Return whether the script has gained a module, a global or a variable that may lead to further settings."""
+        """Return whether the script has run a statement, or gained a module or a variable, that may add settings."""
+        if self._script_writes.is_outdated():
+            return True
         if len(sys.modules) != self._module_count:
             if not self._own_modules.issuperset(program.own_modules()):
                 return True
@@ -180,12 +216,12 @@ class Uses:
         return any(len(attributes) != count for attributes, count in self._sizes)
 
 
-def _sets(writes: Writes, owner: object, name: str, value: object) -> bool:
+def _sets(writes: Writes, owner: object, name: str, value: object, *, has_streams: bool) -> bool:
     """Return whether the script writes to a variable."""
     if writes.assigns(owner, name):
         return True
     if writes.changes(value):
-        return not streams.is_generator(type(value))  # A seed reaches the tasks through their streams.
+        return not has_streams  # A seed reaches the tasks through their streams.
     # A loop over `setattr` sets options. It does not replace functions, locks or sentinels.
     is_option = is_container(value) or not (is_mutable(value) or callable(value) or type(value) is ModuleType)
     return writes.may_assign_any(owner) and is_option and not name.startswith("__")
@@ -212,6 +248,8 @@ class _Reach:
         self._entries: list[tuple[str | None, object]] = []
         """The functions that may be called without a name that leads to them. A method has its name."""
         self._functions: list[object] = []
+        self._imported: set[str] = set()
+        """The names of the modules that the code imports."""
 
     def add_code(self, code: Code) -> None:
         self._by_value |= code.by_value
@@ -230,6 +268,8 @@ class _Reach:
             for owner, (module, path), unvisited in self._owners:  # The list grows during the loop.
                 for name in sorted(unvisited & self.names):
                     unvisited.remove(name)
+                    if type(owner) is ModuleType and (lazy_import := lazy_import_of(owner, name)):
+                        self._visit_lazy_import(owner, *lazy_import)
                     self._visit(attribute_of(owner, name), Place(module, (*path, name)))
 
     def dictionaries(self) -> list[Mapping[Any, object]]:
@@ -249,22 +289,68 @@ class _Reach:
     def writes(self, sources: Sources) -> Writes:
         """Return what the code may write to."""
         writes = Writes(sources, follows_references=True)
+        self._add_to(writes, sources)
+        return writes
+
+    def draws(self, sources: Sources) -> Draws:
+        """Return which generators the code uses."""
+        # A function of the script does not show whether a task calls it, or only a cached function. So a first pass
+        # finds the functions that cached functions call, and the second pass only reaches those through their callers.
+        first_pass = Draws(sources)
+        self._add_to(first_pass, sources)
+        draws = Draws(sources)
+        for value in program.variables_of(MAIN).copy().values():
+            wrapped = vars(value).get("__wrapped__") if type(value) is CachedFunction else None
+            if type(wrapped) is FunctionType and wrapped.__code__ in self._by_value:
+                first_pass.add_call(value)
+                draws.add_call(value)
+        self._add_to(draws, sources, except_for=first_pass.bodies_in_sites)
+        return draws
+
+    def _add_to(self, writes: Writes, sources: Sources, except_for: Collection[Body] = ()) -> None:
+        """Add each function that a worker may call."""
         for name, function in self._entries:
             if name is None or name in self.names or (name.startswith("__") and name != "__init_subclass__"):
                 writes.add_call(function)
         for code in self._by_value:
             bodies = sources[MAIN].functions.get(code.co_qualname)
             for body in bodies or ():
-                writes.add(MAIN, body)
+                if body not in except_for:
+                    writes.add(MAIN, body)
             if not bodies:  # Without its source, the code may call any function that was reached.
                 for function in self._functions:
                     writes.add_call(function)
-        return writes
 
     def _add_names_and_imports(self, code: CodeType, module: str) -> None:
         self.names.update(names_in(code))
         for name in imports_in(code):
-            self._visit(sys.modules.get(absolute_name(name, module)), None)
+            self._visit_import(absolute_name(name, module))
+
+    def _visit_lazy_import(self, importer: ModuleType, module: str, attributes: tuple[str, ...]) -> None:
+        """Treat a lazy import like an import inside a function."""
+        self.names.update(attributes)
+        # `lazy import shop.prices` only binds the name `shop`.
+        for name, _ in source_of(importer.__name__).top_level.imported_modules:
+            if f"{absolute_name(name, importer.__name__)}.".startswith(".".join((module, *attributes, ""))):
+                self._visit_import(absolute_name(name, importer.__name__))
+        self._visit_import(module)
+
+    def _visit_import(self, module: str) -> None:
+        """Visit a module that the code imports. The script may never have needed it, but it may read a setting."""
+        if module in self._imported:
+            return
+        self._imported.add(module)
+        self._visit(sys.modules.get(module), None)
+        spec = program.find_unloaded(module)
+        if spec is None or not program.is_own_file(spec.origin):
+            return
+        source = source_of_unloaded(str(spec.origin))
+        for body in source.top_level, *(body for bodies in source.functions.values() for body in bodies):
+            self.names.update(name for effect in body.effects for name in effect.chain)
+            self.names.update(name for _, attributes in body.imports.values() for name in attributes)
+            for name, _ in body.imported_modules:
+                with suppress(ImportError):  # A relative import leads above its top-level package.
+                    self._visit_import(resolve_name(name, spec.parent))
 
     def _visit(self, value: Any, place: Place | None) -> None:
         kind = type(value)
@@ -282,8 +368,8 @@ class _Reach:
                 self._visit(getattr(value, name, None), None)
         elif issubclass(kind, type):
             self._visit_class(value)
-        elif kind in (dict, defaultdict, OrderedDict, list, tuple, set, frozenset):
-            for item in list(islice(value.values() if issubclass(kind, dict) else value, _MAX_ITEMS)):
+        elif kind in _CONTAINERS:
+            for item in _items_of(value):
                 if program.own_module_of(item):
                     self._entries.append((None, item))
                     self._visit(item, None)
@@ -335,6 +421,15 @@ class _Reach:
             self._visit(base, None)
 
 
+def _items_of(container: object) -> list[Any]:
+    """Return the first items of a container, and then some items of the containers inside it."""
+    items: list[Any] = [container]
+    for item in items:  # The list grows during the loop.
+        if type(item) in _CONTAINERS and len(items) < _MAX_NESTED_ITEMS:
+            items += islice(item.values() if type(item) in _MAPPINGS else item, _MAX_ITEMS)
+    return items
+
+
 def _dictionary_of(owner: object) -> Mapping[Any, object]:
     if issubclass(type(owner), type):
         return vars(owner)
@@ -355,11 +450,11 @@ def _attribute_names(owner: object) -> list[str]:
 
 
 class _ScriptWrites:
-    """What the script writes to. Its functions count too, unless they are sent to workers."""
+    """What the script has written to. Its functions count too, unless they are sent to workers."""
 
     def __init__(self, sources: Sources, sent: frozenset[CodeType]) -> None:
-        self.in_statements = Writes(sources)
-        self.anywhere = Writes(sources)
+        self.in_statements = ExecutedWrites(sources)
+        self.anywhere = ExecutedWrites(sources)
         """This includes the functions of modules that the script calls."""
         script = sources[MAIN]
         sent_names = {code.co_qualname for code in sent}
@@ -404,6 +499,7 @@ class _ImportWrites:
         self.plugins: list[str] = []
         self.settings: set[Place] = set()
         """The variables whose values are sent, so that the modules that write to them need not be imported."""
+        self._sources = sources
         self._writes: dict[str, Writes] = {}
         modules = program.own_modules()
         count = None
@@ -439,7 +535,12 @@ class _ImportWrites:
         # A module that is still being imported is running the program, like a script.
         is_running = getattr(program.variables_of(module).get("__spec__"), "_initializing", False)
         if is_running or (module not in needed and all(map(_is_plain_data, written.values()))):
-            self.settings.update(written)
+            ran = ExecutedWrites(self._sources)
+            ran.add(module, self._sources[module].top_level)
+            for place, value in written.items():
+                # The statements of a running module may still come.
+                if is_running or ran.touches(place.owner(), place.path[-1], value):
+                    self.settings.add(place)
             return False
         return bool(written)
 
@@ -473,8 +574,8 @@ def _is_plain_data(value: object) -> bool:
     """Return whether a value is small, and consists of numbers, strings, paths and built-in containers."""
     parts: list[Any] = [value]
     for part in parts:  # The list grows during the loop.
-        if type(part) in (dict, list, tuple, set, frozenset) and len(parts) + len(part) <= _MAX_ITEMS:
-            parts += [*part, *part.values()] if type(part) is dict else part
+        if type(part) in (dict, _FROZENDICT, list, tuple, set, frozenset) and len(parts) + len(part) <= _MAX_ITEMS:
+            parts += [*part, *part.values()] if type(part) in _MAPPINGS else part
         elif not issubclass(type(part), (int, float, str, bytes, PurePath, type(None))):
             return False
     return True
