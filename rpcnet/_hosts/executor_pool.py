@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, cast
 
 from rpcnet._assembly.local_pool import LocalPool
 from rpcnet.config import NodeConfig
-from rpcnet.service import rpc, service
+from rpcnet.services import rpc, service
 
 if TYPE_CHECKING:
     from rpcnet._assembly.pools import ProcessPools

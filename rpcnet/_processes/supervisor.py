@@ -378,8 +378,8 @@ class PoolSupervisor:
 
     def _stop(self, process: WorkerProcess, leaving_seconds: float = _LEAVING_SECONDS) -> None:
         """Tell a process to exit, and limit the time that it has for that. Its services get ``leaving_seconds``."""
-        if self._is_executor:  # It has no service that could be saving data.
-            limits = StopLimits(self.config.drain_timeout, None)
+        if self._is_executor:  # Threads of its tasks may be saving data. Only a closing node gives up on them.
+            limits = StopLimits(math.inf, None)
         else:
             limits = StopLimits(max(self.config.drain_timeout, CLEANUP_TIMEOUT), leaving_seconds)
         if process.request_stop(limits):

@@ -390,3 +390,9 @@ def test_with_hosts_such_changes_before_the_first_task_are_refused(tmp_path):
     directory, variable = output_of(tmp_path, CHANGES_BEFORE_THE_FIRST_TASK % "hosts=['localhost']")[0]
     assert "call os.chdir before you create the executor" in directory
     assert variable.startswith("the script has set MODE since it has started its hosts")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("options", ["max_tasks_per_child=1", "hosts=['localhost']"])
+def test_a_worker_that_exits_or_is_replaced_may_take_longer_than_a_node_drains(tmp_path, options):
+    assert output_of(tmp_path, LATE_OUTPUTS % (12, options))[0] == ["8"]
