@@ -26,7 +26,8 @@ A result leaves in the first form that applies::
 The rules of this file:
 
 * Every result and error is first encoded by the ordinary codec. So the same types are refused as for any other caller,
-  and the same values count as *bulky*, that is, too large to be converted in the event loop. No validator runs again.
+  and the same values count as *bulky*, that is, too large to be converted in the event loop.
+* A validator may mask a part of a result, so the validators that FastAPI would run do run (``result_validators.py``).
 * Arrays and bytes are several times as long in JSON. So a long result that may contain them is sent as plain CBOR data,
   which the gateway writes as JSON.
 * The items of a stream of bytes are sent as they are, unless they are secret or have a serializer of the application.
@@ -50,14 +51,16 @@ import attrs
 
 from rpcnet._core.codec.bulky import Bulky
 from rpcnet._core.codec.cbor import size_advice
+from rpcnet._core.codec.copies import COPIER
 from rpcnet._core.codec.method_codec import MethodCodec, compile_method
 from rpcnet._core.codec.native import Engine
+from rpcnet._core.codec.planner import copying_plan
 from rpcnet._core.codec.scalars import Mismatch
 from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet._core.schemas.schema import describe_type, method_with_names
 from rpcnet._types.annotations import Forwarded, class_fields, describe, fields_of, parts
 from rpcnet._types.forms import Form
-from rpcnet._types.models import model_of
+from rpcnet._types.models import explain, model_of
 from rpcnet._util.json_budget import JsonBudget
 from rpcnet.errors import ApplicationError, InvalidArgument, ResourceExhausted
 from rpcnet.service import MethodDefinition, Parameter
@@ -68,6 +71,7 @@ from .invalid import InvalidInput
 from .layouts import hidden_fields, json_classes, may_hide
 from .libraries import message_readers, serializer_of, unknown_value, whole_adapter
 from .readers import PydanticReader
+from .result_validators import has_result_validators, result_validator
 from .styles import Style
 from .text import json_text, json_text_with_vectors
 from .values import Values, is_deeper, read_json
@@ -254,6 +258,7 @@ class NodeCodec(InputCodec):
     def encode_result(self, value: object, *, may_change: bool = True, may_block: bool = True) -> bytes:
         """Encode the result, or one item of a result stream."""
         if self._is_plain_bytes:
+            value = self._validated(value)
             return super().encode_result(value, may_change=may_change, may_block=may_block)
         # The ordinary encoding checks the value, and gives its size. The bytes themselves are not used, so arrays need
         # not be copied: the last argument is `may_change`.
@@ -265,6 +270,7 @@ class NodeCodec(InputCodec):
 
     def _result_as_json(self, value: object, size: int, *, may_block: bool) -> bytes:
         """Return the body for a valid result, whose ordinary encoding has ``size`` bytes."""
+        value = self._validated(value)
         if self._streams_bytes:  # The bytes are secret or have a serializer, so send the text that JSON would show.
             return self._untyped.encode_result(str(self._write(value)).encode())
         if self._dump is not None:
@@ -280,6 +286,29 @@ class NodeCodec(InputCodec):
         # `DATA` tells the gateway that the body is CBOR. A long body is in `Parts`, whose `after` adds a prefix.
         body: bytes | Parts = self._untyped.encode_result(data, may_block=may_block)
         return cast(bytes, body.after(DATA)) if isinstance(body, Parts) else DATA + body
+
+    @functools.cached_property
+    def _validate_result(self) -> Callable[[Any], Any] | None:
+        """The function that applies validators to a result; None if no validator runs for it."""
+        annotation = self.definition.result
+        if not has_result_validators(annotation):
+            return None
+        copier = COPIER if self._engine is None else self._engine.copier(copying_plan([annotation]))
+        return result_validator(annotation, copier)
+
+    def _validated(self, value: object) -> object:
+        """Return what the validators make of a result, or raise ``TypeError``."""
+        if self._validate_result is None:
+            return value
+        try:
+            return self._validate_result(value)
+        except Exception as error:  # noqa: BLE001 - code of the application
+            place, problem = explain(error)
+        # This is raised outside the handler, because pydantic's own error shows the value, which may be secret.
+        raise TypeError(
+            f"{self.definition.full_name}: returned a value that a validator rejects: result{place}: {problem}; "
+            "as in FastAPI, the model validators of a result must also accept a finished object"
+        )
 
     @functools.cached_property
     def _streams_bytes(self) -> bool:
