@@ -40,6 +40,10 @@ class InputCodec(VariantCodec):
         """Decode one item of the request stream."""
         return self._inputs.request.decode(body)
 
+    def _inputs_as_sent(self) -> list[str]:
+        """Return the names of the parameters, including the stream, for which pydantic gets the client's own JSON."""
+        return []
+
     def _require_all_checks(self) -> None:
         if self._skipped_check is not None:
             raise Internal(self._skipped_check, never_ran=True)
@@ -47,7 +51,7 @@ class InputCodec(VariantCodec):
     @functools.cached_property
     def _skipped_check(self) -> str | None:
         """Why this method cannot take raw input safely; None if it can. The reason is logged once."""
-        problem = next(skipped_checks(self.definition), None)
+        problem = next(skipped_checks(self.definition, self._inputs_as_sent()), None)
         if problem is None:
             return None
         message = f"{self.definition.full_name} refuses the gateway and `rpcnet call`: {problem}"

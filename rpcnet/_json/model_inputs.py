@@ -26,6 +26,7 @@ Validators can notice these differences from FastAPI:
 
 * If a union is sent as ``[name, value]``, its validators get only the value. If pydantic would choose another member, a
   last run gets an object of the named member, and the request is refused if that run gives different data.
+* A class that reads names as well as aliases may be validated in both spellings; see ``request_keys.py``.
 * A name is only replaced by its alias where the annotations expect that field. If a validator moves data to another
   place, or parses it out of a string, the client has to use aliases in that data.
 * In the default style, validators only get values of the annotated types, in rpcnet's notation. A field with several

@@ -74,6 +74,7 @@ from .readers import PydanticReader
 from .result_validators import has_result_validators, result_validator
 from .styles import Style
 from .text import json_text, json_text_with_vectors
+from .validator_checks import inputs_of
 from .values import Values, is_deeper, read_json
 from .writers import Write, Writers
 
@@ -148,6 +149,11 @@ class NodeCodec(InputCodec):
         # Each argument was encoded separately, as JSON text or as CBOR. `_untyped` only unpacks the list of them. That
         # list lacks omitted trailing arguments, and `map` stops at its end.
         return list(map(self._argument, self.definition.parameters, self._untyped.decode_arguments(rest)))
+
+    def _inputs_as_sent(self) -> list[str]:
+        method = self.definition
+        inputs = inputs_of(method) if self._style is Style.FASTAPI else {}
+        return [name for name in inputs if whole_adapter(inputs[name], method.written(name)) is not None]
 
     def _argument(self, parameter: Parameter, sent: object) -> object:
         """Decode a separate argument, which is JSON text (str), CBOR (bytes), or omitted (None)."""

@@ -17,7 +17,7 @@ The rules of this file:
   choose the named members by itself, which a request for FastAPI could not express.
 * The reader's changes to the data must not disable a check. A validator with ``mode="before"`` sees the raw input, and
   may ignore a finished object or an unexpected key. So such validators must also accept the data in the form that
-  FastAPI would give them: with aliases, and with bare members.
+  FastAPI would give them: with the keys that ``request_keys.py`` chooses, and with bare members.
 * Building a set or dict takes quadratic time if many keys have the same hash, and a client can choose such numbers.
   pydantic does not prevent that, so the reader checks the hashes first.
 """
@@ -42,12 +42,12 @@ from rpcnet._types.iterables import with_lists
 from rpcnet._types.levels import Annotation, sent_literal
 from rpcnet._types.models import explain, is_typed_dict
 from rpcnet._types.pydantic_kinds import field_reader, is_root_model
-from rpcnet._types.spellings import Spellings
 from rpcnet._types.union_work import TOO_DEEP, with_shared_limit, with_work_limit
 from rpcnet._types.validator_runs import differing_paths
 
 from .layouts import Layout, layout_of
 from .libraries import adapter_of, pydantic
+from .request_keys import RequestKeys
 from .styles import Style
 
 
@@ -468,8 +468,10 @@ class _Validator:
         # Converted data already has checked types, and strict mode would refuse JSON forms, such as text for a date.
         self._validate = functools.partial(validate, strict=False) if is_converted else validate
         self._is_lazy = any(part["type"] == "generator" for part in all_parts)
-        self._keys = input_keys(CoreSchema(adapter.core_schema))
-        """The names and aliases in the schema; None if no validator could see which of the two the data uses."""
+        schema = CoreSchema(adapter.core_schema)
+        keys = input_keys(schema)
+        self._keys = None if keys is None else RequestKeys(schema, keys, self._validate_eagerly)
+        """Chooses between names and aliases; None if no validator could see which of the two the data uses."""
         self._is_converted = is_converted
 
     def __call__(self, data: Any, other_members: Collection[str] = ()) -> Any:
@@ -477,8 +479,7 @@ class _Validator:
         try:
             if self._keys is None:
                 return self._validate(data, by_alias=self._by_alias, by_name=True)
-            # A validator may look for a field under its name or under its alias. `Spellings` translates the keys.
-            return Spellings(self._keys, self._validate_eagerly, data, is_by_name=self._is_converted).with_aliases()
+            return self._keys.validate_converted(data) if self._is_converted else self._keys.validate_sent(data)
         except ValueError as error:
             place, problem = explain(error, other_members)
             raise Mismatch(problem, place) from None

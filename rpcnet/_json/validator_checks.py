@@ -1,6 +1,7 @@
 """Finds validators whose checks would be skipped for the input of a gateway or of ``rpcnet call``.
 
-A pydantic validator that sees such input gets the aliases of fields, as in FastAPI, and not their names.
+A pydantic validator that sees such input gets the aliases of fields, as in FastAPI, and not their names. The
+exception is a class that reads both, in JSON that the gateway has passed on; see ``request_keys.py``.
 
 The rules of this file:
 
@@ -18,7 +19,7 @@ import functools
 import inspect
 import itertools
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from types import CellType, CodeType, FunctionType
 from typing import Any
 
@@ -33,28 +34,41 @@ from rpcnet.service import MethodDefinition
 
 from .libraries import adapter_of, needs_objects, pydantic
 from .model_inputs import checked_as_data, fields_seen_as_input
+from .request_keys import lenient_fields
 
 _MAX_STEPS = 10
 """How far the search goes from a validator: each function, closure, list or dict on the way to a string is one step."""
 
 
-def skipped_checks(method: MethodDefinition) -> Iterator[str]:
-    """Yield a message with the remedy for each check of a method that raw input would skip."""
-    annotations = [parameter.annotation for parameter in method.parameters]
-    if method.requests is not None:
-        annotations.append(method.requests)
+def inputs_of(method: MethodDefinition) -> dict[str, Any]:
+    """Return the annotation of each parameter, and of the items of the request stream, by name."""
+    inputs = {parameter.name: parameter.annotation for parameter in method.parameters}
+    return inputs if method.requests is None else inputs | {method.requests_name: method.requests}
+
+
+def skipped_checks(method: MethodDefinition, as_sent: Collection[str] = ()) -> Iterator[str]:
+    """Yield a message with the remedy for each check of a method that raw input would skip.
+
+    ``as_sent`` names the inputs for which pydantic gets the client's own JSON.
+    """
+    inputs = inputs_of(method)
+    yield from _skipped_in([inputs[name] for name in inputs if name not in as_sent], is_as_sent=False)
+    yield from _skipped_in([inputs[name] for name in as_sent], is_as_sent=True)
+
+
+def _skipped_in(annotations: list[Any], *, is_as_sent: bool) -> Iterator[str]:
     classes = dict.fromkeys(part for annotation in annotations for part in parts(annotation) if part.form is Form.CLASS)
     # Validators may also be outside of classes, as in Annotated[User, BeforeValidator(check)].
     outside = [checked for annotation in annotations for checked in checked_as_data(annotation)]
     # Only check the classes with a validator that sees the raw input. Other validators never see an alias.
     for annotation in (*(part.type for part in classes if fields_seen_as_input(part)), *outside):
-        yield from _missed_fields(annotation)
+        yield from _missed_fields(annotation, is_as_sent=is_as_sent)
     for annotation in outside:
         if needs_objects(for_pydantic(annotation)):  # pydantic validates the whole value, and would ignore `Meta`.
             yield f"{show(strip(annotation))} has both a validator and msgspec's Meta; write pydantic's Field for Meta"
 
 
-def _missed_fields(annotation: Any) -> Iterator[str]:
+def _missed_fields(annotation: Any, *, is_as_sent: bool) -> Iterator[str]:
     """Yield a message if a validator in an annotation mentions the name of a field, but none of its aliases."""
     try:
         is_model = isinstance(annotation, type) and has_validator(annotation)
@@ -62,6 +76,7 @@ def _missed_fields(annotation: Any) -> Iterator[str]:
     except pydantic().PydanticUserError:  # pydantic does not support the type, so its validators never see JSON.
         return
     schema = CoreSchema(root)
+    may_be_sent = {name for name, _ in lenient_fields(schema)} if is_as_sent else set()
     # A *core schema* is pydantic's tree of dicts that says how a type is validated. Visit each part of that tree which
     # passes raw input to the application: a validator, a model's own `__init__`, or a discriminator function.
     for part in filter(gets_input, schema.reachable(root)):
@@ -70,7 +85,7 @@ def _missed_fields(annotation: Any) -> Iterator[str]:
         if not strings:
             continue
         for name, aliases in _aliases_below(schema, part).items():
-            if name in strings and strings.isdisjoint(aliases):
+            if name in strings and strings.isdisjoint(aliases) and name not in may_be_sent:
                 yield (
                     f"{getattr(function, '__qualname__', 'a validator')} in {show(strip(annotation))} mentions the "
                     f"field {name!r} but not its alias {aliases[0]!r}, and only gets the alias from JSON; look up the "

@@ -16,6 +16,7 @@ from test_gateway_validators import (
     arrived,
     checked_by,
     service_of,
+    where_names_become_aliases,
 )
 
 import rpcnet
@@ -47,8 +48,7 @@ UNSEEN = {
 
 
 @pytest.mark.slow
-@in_both_styles
-@pytest.mark.parametrize("takes_names", [False, True])
+@where_names_become_aliases
 @in_asyncio
 async def test_a_regular_expression_or_a_serialized_copy_has_its_effect_on_a_request_with_names(style, takes_names):
     keys, found = ("fullName", "isAdmin"), {}
@@ -64,7 +64,9 @@ async def test_a_regular_expression_or_a_serialized_copy_has_its_effect_on_a_req
 @in_both_styles
 @in_asyncio
 async def test_a_custom_init_may_remove_a_field_by_a_regular_expression(style):
-    cls = checked_by(lambda data: matching("isAdmin", data, lambda _: None), Profile, "init", populate_by_name=True)
+    cls = checked_by(
+        lambda data: matching("isAdmin", data, lambda _: None), Profile, "init", populate_by_name=style == "rpcnet"
+    )
     assert dict(await arrived(cls, {"full_name": "Ada", "is_admin": True}, style)) == dict(Profile(fullName="Ada"))
 
 

@@ -30,6 +30,10 @@ from typing_extensions import TypedDict
 import rpcnet
 
 pytestmark = pytest.mark.medium
+where_names_become_aliases = pytest.mark.parametrize(
+    ("style", "takes_names"), [("rpcnet", False), ("rpcnet", True), ("fastapi", False)]
+)
+"""In FastAPI's style, a class that takes names gets the client's own keys; see ``test_gateway_like_fastapi.py``."""
 
 Role = enum.Enum("Role", {"GUEST": "guest", "ADMIN": "admin"})
 
@@ -208,10 +212,9 @@ def guarded(annotation):
 
 
 @pytest.mark.slow
-@in_both_styles
 @pytest.mark.parametrize("look_up", [dict.get, dict.__getitem__])
 @in_asyncio
-async def test_a_class_that_takes_names_too_is_checked_in_both_spellings(style, look_up):
+async def test_a_class_that_takes_names_too_is_checked_in_both_spellings(look_up):
     class Both(BaseModel, alias_generator=to_camel, populate_by_name=True):
         user_role: str
 
@@ -221,7 +224,7 @@ async def test_a_class_that_takes_names_too_is_checked_in_both_spellings(style, 
             no_admin(look_up(data, "userRole"))
             return data
 
-    async with site(service_of([Both], received := [])[0], style) as (http, _):
+    async with site(service_of([Both], received := [])[0], "rpcnet") as (http, _):
         for key in ("userRole", "user_role"):
             await call(http, "/Users/m0", value={key: "guest"})
             assert received.pop().user_role == "guest"
@@ -271,12 +274,11 @@ def without_role(data, key="userRole"):
 
 
 @pytest.mark.slow
-@in_both_styles
 @in_asyncio
-async def test_a_value_that_is_removed_or_overwritten_under_its_alias_does_not_arrive(style):
+async def test_a_value_that_is_removed_or_overwritten_under_its_alias_does_not_arrive():
     checks = (without_role, lambda data: data | {"userRole": "guest"})
     classes = [checked_by(check, populate_by_name=True) for check in checks]
-    async with site(service_of(classes, received := [])[0], style) as (http, _):
+    async with site(service_of(classes, received := [])[0], "rpcnet") as (http, _):
         for path in ("/Users/m0", "/Users/m1"):
             await call(http, path, value={"user_role": "admin"})
             assert received.pop().user_role is Role.GUEST
@@ -324,7 +326,7 @@ async def test_a_validator_outside_a_model_sees_json_data(style):
 @pytest.mark.parametrize("place", ["alias", "key", "parameter"])
 @in_asyncio
 async def test_a_removed_value_does_not_arrive_from_below_a_converted_key(style, place):
-    cls, key = checked_by(without_role, populate_by_name=True), str(uuid.UUID(int=7))
+    cls, key = checked_by(without_role, populate_by_name=style == "rpcnet"), str(uuid.UUID(int=7))
     each = pydantic.BeforeValidator(lambda data: {key: without_role(one) for key, one in data.items()})
     team = checked_by(lambda data: data, pydantic.create_model("Team", all=(dict[uuid.UUID, cls], ...)))
     kind, value = {
@@ -353,82 +355,76 @@ def places_of(cls, data):
 
 
 @pytest.mark.slow
-@in_both_styles
 @pytest.mark.parametrize("check", [without_role, lambda data, key: data | {key: "guest"} if key in data else data])
 @in_asyncio
-async def test_a_check_of_an_alias_holds_at_any_depth(style, check):
+async def test_a_check_of_an_alias_holds_at_any_depth(check):
     places = places_of(checked_by(lambda data: check(data, "userRole"), populate_by_name=True), {"user_role": "admin"})
     holders = [pydantic.create_model("Holder", held=(kind, Field(alias="Held"))) for kind, _ in places]
     service, _ = service_of([checked_by(lambda data: data, one) for one in holders], received := [])
-    async with site(service, style) as (http, _):
+    async with site(service, "rpcnet") as (http, _):
         for number, (_, data) in enumerate(places):
             await call(http, f"/Users/m{number}", value={"Held": data})
             assert "GUEST" in repr(received.pop())
 
 
 @pytest.mark.slow
-@in_both_styles
 @pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
 @in_asyncio
-async def test_fields_are_derived_from_an_alias_although_the_request_has_the_name(style, extra):
+async def test_fields_are_derived_from_an_alias_although_the_request_has_the_name(extra):
     def derive(data):
         name = data.get("fullName", "")
         return without_role(data) | {"slug": name.lower()} | ({} if name else {"hidden": True})
 
     base = pydantic.create_model("Page", __base__=Account, full_name=str, slug=(str, ""), hidden=(bool, False))
     cls = checked_by(derive, base, populate_by_name=True, extra=extra)
-    async with site(service_of([cls], received := [])[0], style) as (http, _):
+    async with site(service_of([cls], received := [])[0], "rpcnet") as (http, _):
         for more in ({}, {"user_role": "admin"}):
             await call(http, "/Users/m0", value={"full_name": "Ada", **more})
     assert [(one.slug, one.hidden, one.user_role) for one in received] == 2 * [("ada", False, Role.GUEST)]
 
 
 @pytest.mark.slow
-@in_both_styles
 @pytest.mark.parametrize("outer", ["ignore", "forbid"])
 @in_asyncio
-async def test_an_extra_field_that_a_validator_adds_arrives(style, outer):
+async def test_an_extra_field_that_a_validator_adds_arrives(outer):
     cls = checked_by(
         lambda data: data | {"review": 1} if "userRole" in data else data, populate_by_name=True, extra="allow"
     )
     holder = pydantic.create_model("Holder", __base__=Account, the_user=cls)
     service, _ = service_of([checked_by(dict, holder, populate_by_name=True, extra=outer)], received := [])
-    async with site(service, style) as (http, _):
+    async with site(service, "rpcnet") as (http, _):
         await call(http, "/Users/m0", value={"the_user": {"user_role": "admin"}})
     assert received[0].the_user.model_extra == {"review": 1}
 
 
 @pytest.mark.slow
-@in_both_styles
 @in_asyncio
-async def test_an_overwritten_text_does_not_arrive_in_another_case_or_with_spaces(style):
+async def test_an_overwritten_text_does_not_arrive_in_another_case_or_with_spaces():
     base = pydantic.create_model("Texts", __base__=Account, user_role=str)
     config = {"populate_by_name": True, "str_to_lower": True, "str_strip_whitespace": True}
     cls = checked_by(lambda data: data | {"userRole": "guest"} if "userRole" in data else data, base, **config)
-    async with site(service_of([cls], received := [])[0], style) as (http, _):
+    async with site(service_of([cls], received := [])[0], "rpcnet") as (http, _):
         await call(http, "/Users/m0", value={"user_role": " ADMIN"})
     assert received[0].user_role == "guest"
 
 
-@in_both_styles
 @in_asyncio
-async def test_a_removed_alias_does_not_arrive_from_below_a_normalized_key(style):
+async def test_a_removed_alias_does_not_arrive_from_below_a_normalized_key():
     users = dict[
         Annotated[str, pydantic.AfterValidator(lambda key: key.lower())],
         checked_by(without_role, populate_by_name=True),
     ]
     async with site(
-        service_of([checked_by(dict, pydantic.create_model("Team", all=users))], received := [])[0], style
+        service_of([checked_by(dict, pydantic.create_model("Team", all=users))], received := [])[0], "rpcnet"
     ) as (http, _):
         await call(http, "/Users/m0", value={"all": {"ADA": {"user_role": "admin"}}})
     assert received[0].all["ada"].user_role is Role.GUEST
 
 
-@in_both_styles
 @in_asyncio
-async def test_a_default_for_a_missing_alias_does_not_replace_what_was_sent(style):
+async def test_a_default_for_a_missing_alias_does_not_replace_what_was_sent():
     cls = checked_by(lambda data: {"userRole": "admin"} | data, populate_by_name=True)
-    async with site(service_of([cls], received := [])[0], style) as (http, _):
+    async with site(service_of([cls], received := [])[0], "rpcnet") as (http, _):
         for key in ("userRole", "user_role"):
             await call(http, "/Users/m0", value={key: "guest"})
             assert received.pop().user_role is Role.GUEST
@@ -621,8 +617,7 @@ ONE_SPELLING = {
 
 
 @pytest.mark.slow
-@in_both_styles
-@pytest.mark.parametrize("takes_names", [False, True])
+@where_names_become_aliases
 @pytest.mark.parametrize(
     ("mode", "extra"), [("before", "allow"), ("before", "forbid"), ("wrap", "ignore"), ("init", "ignore")]
 )
