@@ -40,6 +40,7 @@ from .bodies import DATA, embed, embedded, head_of
 from .codecs import VariantCodec
 from .invalid import InvalidInput
 from .keys import KeyReader
+from .parsing import read_with_floats
 from .services import JsonKey
 from .styles import Style
 from .text import json_data
@@ -57,7 +58,7 @@ class Omitted(enum.Enum):
 
 @attrs.define  # A frozen class is slower to create, and a stream needs one object for each item.
 class JsonText:
-    """A result as the node has written it."""
+    """JSON that is passed on as it is: a result as the node has written it, or an argument from an HTTP client."""
 
     text: bytes
 
@@ -78,7 +79,8 @@ def json_contract(
         description: the ordinary description of the method, as plain data.
         method: the same description, as the caller has read it. Reading it again would delay a gateway's first request.
         style: the style of the results.
-        as_json: the parameters, including the stream, whose values are JSON data that the node reads itself.
+        as_json: the parameters, including the stream, whose JSON the node reads itself. Such a value is either
+            JSON data or a :class:`JsonText`.
         values: converts the routing key, if it is inside such a parameter.
         parses: whether results are data instead of a :class:`JsonText`, so that middleware can read them.
         key: how pydantic reads the routing key, if the node has described that.
@@ -187,8 +189,10 @@ class GatewayCodec(VariantCodec):
         parameter = self._method.parameters[position]
         if parameter.name not in self._as_json:
             return super().key_in(rule, args, kwargs)
+        argument = args[position]
         try:
-            return self._keys.read(rule, args[position])
+            data = read_with_floats(argument.text) if type(argument) is JsonText else argument
+            return self._keys.read(rule, data)
         except InvalidInput as invalid:
             problem = f"{self.definition.full_name}: {rule}: the key of the call cannot be read: {invalid}"
             raise InvalidArgument(problem, never_ran=True) from None
@@ -206,6 +210,8 @@ class GatewayCodec(VariantCodec):
 
     def _json_text(self, name: str, value: object) -> str:
         """Return the JSON text for an argument or an item that the node reads itself."""
+        if type(value) is JsonText:
+            return value.text.decode()
         # The parsed JSON has a Decimal for each number with a point. Whether all digits must be sent depends on how the
         # node reads the text. For an argument with protobuf messages, the node keeps the digits, because the number may
         # be meant for a Decimal. Any other argument is for pydantic, which gets such numbers as floats anyway.

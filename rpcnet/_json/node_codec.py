@@ -21,12 +21,14 @@ A result leaves in the first form that applies::
     an item of a stream of bytes                    bytes
     pydantic can write all of it (FastAPI's style)  JSON text from _dump
     its JSON could be too long                      plain data from _write, as CBOR; the gateway writes the JSON
+    it is usual, and a library can write it         JSON text from _dump_usual
     any other result                                plain data from _write, as JSON text
 
 The rules of this file:
 
-* Every result and error is first encoded by the ordinary codec. So the same types are refused as for any other caller,
-  and the same values count as *bulky*, that is, too large to be converted in the event loop.
+* The same types are refused as for any other caller, so results and errors are first encoded by the ordinary codec.
+  That also shows whether a value is *bulky*, that is, too large to be converted in the event loop. The codec is slow
+  for models and for classes with code. So it only gets such a result if ``result_checks.py`` finds the result unusual.
 * A validator may mask a part of a result, so the validators that FastAPI would run do run (``result_validators.py``).
 * Arrays and bytes are several times as long in JSON. So a long result that may contain them is sent as plain CBOR data,
   which the gateway writes as JSON.
@@ -38,9 +40,9 @@ The rules of this file:
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
-import json
 import re
 import reprlib
 from collections.abc import Callable
@@ -49,7 +51,7 @@ from typing import Any, cast
 
 import attrs
 
-from rpcnet._core.codec.bulky import Bulky
+from rpcnet._core.codec.bulky import BULKY_BYTES, Bulky
 from rpcnet._core.codec.cbor import size_advice
 from rpcnet._core.codec.copies import COPIER
 from rpcnet._core.codec.method_codec import MethodCodec, compile_method
@@ -61,25 +63,31 @@ from rpcnet._core.schemas.schema import describe_type, method_with_names
 from rpcnet._types.annotations import Forwarded, class_fields, describe, fields_of, parts
 from rpcnet._types.forms import Form
 from rpcnet._types.models import explain, model_of
+from rpcnet._types.pydantic_kinds import has_validator
 from rpcnet._util.json_budget import JsonBudget
 from rpcnet.errors import ApplicationError, InvalidArgument, ResourceExhausted
 from rpcnet.service import MethodDefinition, Parameter
 
 from .bodies import DATA, HEAD_BYTES, embed, embedded, read_head
+from .direct_writers import Dump, pydantic_writer, usual_writer
 from .input_codec import InputCodec
 from .invalid import InvalidInput
 from .layouts import hidden_fields, json_classes, may_hide
-from .libraries import message_readers, serializer_of, unknown_value, whole_adapter
+from .libraries import message_readers, whole_adapter
+from .parsing import ARRAY_ADVICE, TooDeep, read_json, read_with_floats
 from .readers import PydanticReader
+from .result_checks import QuickCheck
 from .result_validators import has_result_validators, result_validator
 from .styles import Style
 from .text import json_text, json_text_with_vectors
 from .validator_checks import inputs_of
-from .values import Values, is_deeper, read_json
+from .values import Values
 from .writers import Write, Writers
 
 _LONG_BYTES = 64 << 10
-"""A longer result is not written in the event loop."""
+"""The JSON of a longer result with arrays or bytes is left to the gateway."""
+_FEW_BYTES = 1024
+"""For a shorter result, a library's writer gains less time than the quick check takes."""
 _SHORT_BYTES = 256
 """A shorter result is not searched for *vectors*: long lists of floats, for which there is a faster writer."""
 _MOST_GROWTH = 8
@@ -205,6 +213,9 @@ class NodeCodec(InputCodec):
             return self._readers[name](text)
         except Mismatch as mismatch:
             problem = f"{self.definition.full_name}: {name}{mismatch.path}: {mismatch.problem}"
+            is_line_with_array = isinstance(text, bytes) and text.lstrip().startswith(b"[")  # Arguments come as str.
+            if is_line_with_array and describe(annotation).form is Form.CLASS and not mismatch.path:
+                problem += f"; {ARRAY_ADVICE}"
             raise InvalidArgument(problem, never_ran=never_ran) from None
         except (InvalidArgument, ResourceExhausted) as error:
             # An item of the stream is decoded like an argument, whose errors say that the handler never ran.
@@ -266,23 +277,31 @@ class NodeCodec(InputCodec):
         if self._is_plain_bytes:
             value = self._validated(value)
             return super().encode_result(value, may_change=may_change, may_block=may_block)
-        # The ordinary encoding checks the value, and gives its size. The bytes themselves are not used, so arrays need
-        # not be copied: the last argument is `may_change`.
-        size = len(self.result.encode(value, may_block, False))  # noqa: FBT003 - keywords are slower
-        if size > _LONG_BYTES and not may_block:
-            raise Bulky
+        size = self._quick_check.size_of(value, may_block=may_block) if self._is_slow_to_check else None
+        is_usual = size is not None
+        if size is None:
+            # The ordinary encoding checks the value, and gives its size. The bytes themselves are not used, so arrays
+            # need not be copied: the last argument is `may_change`.
+            size = len(self.result.encode(value, may_block, False))  # noqa: FBT003 - keywords are slower
+            if size > BULKY_BYTES and not may_block:
+                raise Bulky
+            if size > _FEW_BYTES and self._dump_usual is not None and not self._is_slow_to_check:
+                is_usual = self._quick_check.size_of(value, may_block=may_block) is not None
         with JsonBudget(self.definition.full_name, size, self._limit):  # It limits how much JSON may be written.
-            return self._result_as_json(value, size, may_block=may_block)
+            return self._result_as_json(value, size, is_usual=is_usual, may_block=may_block)
 
-    def _result_as_json(self, value: object, size: int, *, may_block: bool) -> bytes:
-        """Return the body for a valid result, whose ordinary encoding has ``size`` bytes."""
+    def _result_as_json(self, value: object, size: int, *, is_usual: bool, may_block: bool) -> bytes:
+        """Return the body for a valid result, whose ordinary encoding has about ``size`` bytes."""
         value = self._validated(value)
         if self._streams_bytes:  # The bytes are secret or have a serializer, so send the text that JSON would show.
             return self._untyped.encode_result(str(self._write(value)).encode())
         if self._dump is not None:
             return self._embedded(self._dump(value), "result")
-        data = self._write(value)  # Plain data, which has yet to become JSON text.
         fits_as_json = size * _MOST_GROWTH < self._limit
+        if is_usual and fits_as_json and self._dump_usual is not None:
+            with contextlib.suppress(ValueError):  # For example, a string has a lone surrogate.
+                return self._embedded(self._dump_usual(value), "result")
+        data = self._write(value)  # Plain data, which has yet to become JSON text.
         if fits_as_json and not (size > _LONG_BYTES and self.returns_buffers):  # Buffers are arrays and the like.
             if type(data) is str:  # This is a fast path for streams of text, such as the tokens of a language model.
                 return self._embedded(encode_basestring_ascii(data).encode(), "result")
@@ -292,6 +311,16 @@ class NodeCodec(InputCodec):
         # `DATA` tells the gateway that the body is CBOR. A long body is in `Parts`, whose `after` adds a prefix.
         body: bytes | Parts = self._untyped.encode_result(data, may_block=may_block)
         return cast(bytes, body.after(DATA)) if isinstance(body, Parts) else DATA + body
+
+    @functools.cached_property
+    def _is_slow_to_check(self) -> bool:
+        """Whether the result has classes for which the ordinary codec may need Python."""
+        classes = (part for part in parts(self.definition.result) if part.form is Form.CLASS)
+        return any(has_validator(part.type) or model_of(part.type, fields_of(part)).has_code for part in classes)
+
+    @functools.cached_property
+    def _quick_check(self) -> QuickCheck:
+        return QuickCheck(self.definition.result, max_depth=self._depth, max_bytes=self._limit)
 
     @functools.cached_property
     def _validate_result(self) -> Callable[[Any], Any] | None:
@@ -331,14 +360,25 @@ class NodeCodec(InputCodec):
         return Writers(self._style).of(self.definition.result, self.definition.written("return"))
 
     @functools.cached_property
-    def _dump(self) -> Callable[[Any], bytes] | None:
+    def _dump(self) -> Dump | None:
         """A function that returns the JSON text of a result, if pydantic writes all of it; otherwise None."""
         method = self.definition
-        adapter = whole_adapter(method.result, method.written("return")) if self._style is Style.FASTAPI else None
-        if adapter is None:
+        if self._style is not Style.FASTAPI:
             return None
-        dump = functools.partial(serializer_of(adapter).to_json, by_alias=True, warnings=False, fallback=unknown_value)
-        return (lambda value: _on_one_line(dump(value))) if method.shape.streams_results else dump
+        return self._for_shape(pydantic_writer(method.result, method.written("return"), by_alias=True))
+
+    @functools.cached_property
+    def _dump_usual(self) -> Dump | None:
+        """The same for a result that the quick check has found usual."""
+        if self._validate_result is not None:
+            return None  # Validators may return values that the quick check has not seen.
+        return self._for_shape(usual_writer(self.definition.result, self.definition.written("return"), self._style))
+
+    def _for_shape(self, dump: Dump | None) -> Dump | None:
+        """Adapt a library's function to the method: an item of a stream must stay on one line."""
+        if dump is None or not self.definition.shape.streams_results:
+            return dump
+        return lambda value: _on_one_line(dump(value))
 
     def _embedded(self, text: bytes, what: str) -> bytes:
         """Return the body for the JSON text of a result or an error, if it is within the size limit."""
@@ -358,7 +398,7 @@ class NodeCodec(InputCodec):
         if encoded is None:
             return None
         name, ordinary_body = encoded
-        if len(ordinary_body) > _LONG_BYTES and not may_block:
+        if len(ordinary_body) > BULKY_BYTES and not may_block:
             raise Bulky
         declared = self._declared(error)
         if declared not in self._error_writers:
@@ -397,15 +437,11 @@ class NodeCodec(InputCodec):
 def _parsed(sent: str | bytes, max_depth: int) -> Any:
     """Parse JSON text, or raise ``Mismatch``. Unlike with ``read_json``, numbers with a point become floats."""
     try:
-        text = sent if isinstance(sent, str) else sent.decode()
-        data = json.loads(text)
-        if not is_deeper(text, data, max_depth):
-            return data
-    except ValueError:
-        raise Mismatch("is not valid JSON") from None
-    except RecursionError:
-        pass
-    raise Mismatch(f"nests deeper than {max_depth} levels, the limit of max_depth")
+        return read_with_floats(sent.encode() if isinstance(sent, str) else sent, max_depth)
+    except TooDeep:
+        raise Mismatch(f"nests deeper than {max_depth} levels, the limit of max_depth") from None
+    except InvalidInput as invalid:
+        raise Mismatch(f"is {invalid.problem}") from None
 
 
 def _on_one_line(text: bytes) -> bytes:

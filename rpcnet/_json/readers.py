@@ -48,6 +48,7 @@ from rpcnet._types.validator_runs import differing_paths
 from .layouts import Layout, layout_of
 from .libraries import adapter_of, pydantic
 from .request_keys import RequestKeys
+from .searches import keys_in, lists_in, long_containers_in
 from .styles import Style
 
 
@@ -137,8 +138,8 @@ class PydanticReader:
         try:
             if self._key_validators:
                 self._check_hashes(data)
-            # First search quickly, without regard to types, for any dict that has both a name and its alias.
-            if self._aliases and any(_given_twice(container, self._aliases) for container in containers_in(data)):
+            # First search quickly, without regard to types, whether the data has both a name and its alias anywhere.
+            if self._aliases and _given_twice(dict.fromkeys(keys_in(data)), self._aliases):
                 self._check_aliases(data, self._described)
             result = self._validate(data)
             return with_lists(result) if self._is_lazy else result  # This reads, and so validates, each Iterable.
@@ -153,7 +154,7 @@ class PydanticReader:
     def _validate_data(self, data: Any) -> Any:
         """Validate data. If pydantic would take too long to choose the members of unions, choose them here."""
         try:
-            has_names = self._names and any(map(self._is_named, containers_in(data)))
+            has_names = self._names and any(map(self._is_named, lists_in(data)))
             return self._validate_with_names(data) if has_names else self._validator(data)
         except Mismatch as mismatch:
             # `TOO_DEEP` is the message of the limit on work. There is no second attempt if a validator sees the raw
@@ -267,7 +268,7 @@ class PydanticReader:
 
         Validators and aliases may move a container to any place, so each long container is tried as each set and dict.
         """
-        for container in containers_in(data, also_in_text=self._parses_text):
+        for container in containers_in(data, also_in_text=True) if self._parses_text else long_containers_in(data):
             if len(container) > MAX_COLLISIONS:
                 # Equal items do not count as a collision, so remove duplicates. The dict for that has the reprs as its
                 # keys, because a client cannot make the hashes of strings collide.

@@ -24,6 +24,8 @@ from rpcnet._types.input_keys import InputKeys, copied_data
 from rpcnet._types.spellings import Spellings
 from rpcnet._types.validator_runs import ABSENT, Difference, differences, error_types, isolated, outcome
 
+from .searches import keys_in
+
 _WRONG_KEYS = {"missing", "extra_forbidden", "unexpected_keyword_argument", "KeyError"}
 """The errors that the wrong spelling may cause."""
 
@@ -37,8 +39,12 @@ def lenient_fields(schema: CoreSchema) -> Iterator[tuple[str, Schema]]:
             while part is not None and not field_schemas(part):  # Validators may be wrapped around the fields.
                 part = None if part.get("root_model") else wrapped_schema(part, {})
             for name, field in field_schemas(part or {}).items():
-                if input_paths(name, field) != [[name]]:
+                if _has_alias(name, field):
                     yield name, field
+
+
+def _has_alias(name: str, field: Schema) -> bool:
+    return input_paths(name, field) != [[name]]
 
 
 class RequestKeys:
@@ -57,10 +63,24 @@ class RequestKeys:
         self._lenient_ids = {id(field) for _, field in lenient}
         self._lenient_names = {name for name, _ in lenient}
         self._default_ids = {id(field["schema"].get("default")) for _, field in lenient}
+        all_parts = list(schema.reachable(schema.root))
+        self._other_names = {
+            name
+            for part in all_parts
+            for name, field in field_schemas(part).items()
+            if _has_alias(name, field) and id(field) not in self._lenient_ids
+        }
+        """The names that must be replaced by their aliases, even in FastAPI's style."""
+        self._has_other_keys = any(
+            part["type"] == "json" or part.get("config", {}).get("validate_by_alias") is False for part in all_parts
+        )
+        """Whether keys may need replacing although the data has none of those names: in text, or by their names."""
 
     def validate_sent(self, data: Any) -> Any:
         """Validate the client's own JSON data."""
-        return self._validate(copied_data(self._keys.with_keys(data, self._as_its_class_reads)))
+        if self._has_other_keys or (self._other_names and not self._other_names.isdisjoint(keys_in(data))):
+            data = copied_data(self._keys.with_keys(data, self._as_its_class_reads))
+        return self._validate(data)
 
     def _as_its_class_reads(self, shape: Any, fields: dict[Any, Any]) -> Any:
         is_lenient = not self._lenient_ids.isdisjoint(map(id, shape.fields.values()))

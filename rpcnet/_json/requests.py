@@ -1,7 +1,8 @@
 """Converts the body or the query of an HTTP request to the arguments of a call, and its lines to the items of a stream.
 
 This runs in the gateway, which only has the description of a method. Most values are converted by ``values.py``. The
-node reads some parameters itself, with pydantic or protobuf; those are only parsed here, and stay JSON data.
+node reads some parameters itself, with pydantic or protobuf; those are only skimmed here. Their text is passed on as
+the client has sent it. It is only parsed if middleware needs the data, or if ``parsing.py`` has doubts about it.
 """
 
 from __future__ import annotations
@@ -13,15 +14,21 @@ from urllib.parse import parse_qsl
 
 import attrs
 
+from rpcnet._core.codec.bulky import Bulky
 from rpcnet._core.schemas.schema import ABSENT, FieldSchema, MethodSchema, TypeSchema
 
 from .arguments import convert_argument, in_order
 from .descriptions import signature
-from .gateway_codec import Omitted
+from .gateway_codec import JsonText, Omitted
 from .invalid import InvalidInput
+from .parsing import TooDeep, can_pass_on, members_of, read_json, read_line
 from .services import JsonMethod
-from .values import TooDeep, Values, read_json
+from .values import Values
 
+LONG_BYTES = 32 << 10
+"""Longer JSON is converted in a thread, so that other requests go on."""
+_MOST_SKIMMED_BYTES = 1 << 20
+"""The same for JSON that is only passed on, which takes a twentieth of the time."""
 _ALSO_TEXT = ("null", "NaN", "Infinity", "-Infinity")
 """In a query, these values are strings if the parameter accepts strings, although JSON would read them otherwise."""
 
@@ -32,8 +39,12 @@ def parse(data: bytes, max_depth: int) -> Any:
     Raises:
         InvalidInput: it is not valid JSON, or nests too deeply.
     """
+    return read_json(_text_of(data), max_depth)
+
+
+def _text_of(data: bytes) -> str:
     try:
-        return read_json(data.removeprefix(codecs.BOM_UTF8).decode(), max_depth)
+        return data.removeprefix(codecs.BOM_UTF8).decode()
     except UnicodeDecodeError:
         raise InvalidInput("not valid JSON: it is not UTF-8") from None
 
@@ -45,9 +56,11 @@ class RequestReader:
         method: the description of the method.
         values: converts the values of its types.
         described: the description of its JSON, which says which parameters the node reads itself (``as_json``).
+        parses: whether those parameters must be data instead of a :class:`JsonText`, so that middleware can read them.
     """
 
-    def __init__(self, method: MethodSchema, values: Values, described: JsonMethod) -> None:
+    def __init__(self, method: MethodSchema, values: Values, described: JsonMethod, *, parses: bool) -> None:
+        self._parses = parses
         self._method = method
         self._values = values
         self._aliases = described.aliases
@@ -66,13 +79,13 @@ class RequestReader:
         self.signature = signature(self._shown)
         """The signature of that method, as text."""
 
-    def from_body(self, body: bytes, max_depth: int) -> list[Any]:
-        """Return the arguments in a JSON object; an empty body has none."""
-        data = parse(body, max_depth) if body else {}
-        if not isinstance(data, dict):
-            raise InvalidInput("the body must be a JSON object with the arguments by name")
-        if self._aliases:
-            data = self._by_name(data.items())
+    def from_body(self, body: bytes, max_depth: int, *, may_block: bool = True) -> list[Any]:
+        """Return the arguments in a JSON object; an empty body has none.
+
+        Raises:
+            Bulky: that would take long, and ``may_block`` is False.
+        """
+        data = self._members(body, max_depth, may_block=may_block) if body else {}
         convert = self._values.from_json
         method = self._shown
         arguments = {
@@ -80,6 +93,26 @@ class RequestReader:
             for name, value in data.items()
         }
         return in_order(arguments, self._parameters, Omitted.OMITTED)
+
+    def _members(self, body: bytes, max_depth: int, *, may_block: bool) -> dict[str, Any]:
+        """Return the JSON of each argument by its name: as text if it can be passed on, and otherwise as data."""
+        passes_on = self._as_json and not self._parses and (may_block or len(body) <= _MOST_SKIMMED_BYTES)
+        texts = members_of(body, max_depth) if passes_on else None
+        if texts is not None:
+            texts = self._by_name(texts.items())
+            bytes_to_convert = sum(len(text) for name, text in texts.items() if name not in self._as_json)
+            if not may_block and bytes_to_convert > LONG_BYTES:
+                raise Bulky
+            return {
+                name: JsonText(text) if name in self._as_json else read_json(text.decode())
+                for name, text in texts.items()
+            }
+        if not may_block and len(body) > LONG_BYTES:
+            raise Bulky
+        data = parse(body, max_depth)
+        if not isinstance(data, dict):
+            raise InvalidInput("the body must be a JSON object with the arguments by name")
+        return self._by_name(data.items()) if self._aliases else data
 
     def _by_name(self, pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
         """Return values by the names of their parameters, given keys that may be aliases. No name may occur twice."""
@@ -119,10 +152,12 @@ class RequestReader:
 
     def from_line(self, line: bytes, max_depth: int) -> Any:
         """Return one item of the stream of requests."""
-        data = parse(line, max_depth)
+        if self._has_json_items and not self._parses and can_pass_on(line, max_depth):
+            return JsonText(line)
+        data = read_line(_text_of(line), max_depth)
         if self._has_json_items:
             return data
-        return self._values.from_json(data, self._method.requests or TypeSchema("any"))
+        return self._values.from_line(data, self._method.requests or TypeSchema("any"))
 
 
 def _as_shown(parameter: FieldSchema, schema: Mapping[str, Any]) -> FieldSchema:

@@ -77,7 +77,10 @@ def result_validator(annotation: Any, copier: Copier) -> Validate:
     if not has_result_validators(annotation):
         return _same
     own_validators = _own_validators(annotation)
-    for_parts = functools.cache(lambda: _for_parts(describe(annotation), copier))  # Late, as a type may contain itself.
+    described = describe(annotation)
+    if not own_validators and _validates_objects(described):
+        return _for_objects(described, copier)
+    for_parts = functools.cache(lambda: _for_parts(described, copier))  # It is late, because a type may contain itself.
 
     def validate(value: Any) -> Any:
         value = for_parts()(value)
@@ -187,6 +190,7 @@ def _for_objects(described: Annotation, copier: Copier) -> Validate:
     if validates_by_name():  # An object has its fields under their names, not their aliases.
         validate = functools.partial(validate, by_name=True)
     copied = copier.copied
+    has_private_attributes = getattr(described.type, "__private_attributes__", True)
 
     def run(value: Any) -> Any:
         copy = copied(value, {})
@@ -197,7 +201,8 @@ def _for_objects(described: Annotation, copier: Copier) -> Validate:
     def corrected(original: Any) -> Any:
         once = run(original)
         if copier.difference(original, once) is None:
-            return once
+            # Freeing the copy now is much cheaper. But a computed field may need what validators have stored in it.
+            return once if has_private_attributes else original
         try:
             twice = run(once)
         except Exception:  # noqa: BLE001 - for example, the validator does not take a masked number

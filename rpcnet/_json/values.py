@@ -44,7 +44,6 @@ import datetime as dt
 import decimal
 import functools
 import importlib
-import itertools
 import json
 import math
 import operator
@@ -62,59 +61,10 @@ from rpcnet._types.arrays import ELEMENTS, is_array, nested_lists, python_number
 from rpcnet._types.fields import UNSET_KEY
 
 from .invalid import InvalidInput
+from .parsing import ARRAY_ADVICE, TooDeep, read_json
 from .services import JsonClass
 
-__all__ = ["InvalidInput", "Values", "is_deeper", "is_large", "plain", "read_json"]
-
-
-class TooDeep(InvalidInput):
-    """JSON is nested too deeply to be read. Unlike other invalid JSON, such input is not tried as plain text."""
-
-
-def read_json(text: str, max_depth: int | None = None) -> Any:
-    """Parse JSON; numbers with a point become Decimals, so that no digit is lost.
-
-    Args:
-        text: the JSON.
-        max_depth: how deep lists and objects may nest; None for Python's own limit.
-
-    Raises:
-        InvalidInput: it is not valid JSON, nests too deeply, or an object has a key twice.
-    """
-    too_deep = "JSON that nests too deeply" + ("" if max_depth is None else f"; the limit is {max_depth} levels")
-    try:
-        data = _DECODER.decode(text)
-    except RecursionError:
-        raise TooDeep(too_deep) from None
-    except ValueError as error:
-        raise InvalidInput(f"not valid JSON: {error}") from None
-    except ArithmeticError:
-        raise InvalidInput("not valid JSON: the exponent of a number is too large") from None
-    if max_depth is not None and is_deeper(text, data, max_depth):
-        raise TooDeep(too_deep)
-    return data
-
-
-def is_deeper(text: str, value: Any, max_depth: int) -> bool:
-    """Return whether ``value``, which was parsed from ``text``, nests deeper than ``max_depth`` lists and objects."""
-    if text.count("[") + text.count("{") <= max_depth:  # Most texts have too few brackets to need the search.
-        return False
-    level = [value]  # all values at the current depth
-    for _ in range(max_depth):
-        containers = (item.values() if type(item) is dict else item for item in level if type(item) in (list, dict))
-        level = list(itertools.chain.from_iterable(containers))
-    return any(type(item) in (list, dict) for item in level)
-
-
-def _without_repeated_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Return the dict for a JSON object. The module ``json`` would silently keep the last value of a repeated key."""
-    by_key = dict(pairs)
-    if len(by_key) < len(pairs):
-        raise ValueError("an object has a key twice")
-    return by_key
-
-
-_DECODER = json.JSONDecoder(parse_float=decimal.Decimal, object_pairs_hook=_without_repeated_keys)
+__all__ = ["InvalidInput", "Values", "is_large", "plain", "read_json"]
 
 
 def plain(value: Any, *, keeps_floats: bool = True) -> Any:
@@ -202,6 +152,11 @@ class Values:
         self._attempts: dict[tuple[int, int], tuple[Any, list[Any], tuple[str, ...]]] | None = None
         """The cache of ``_outcome``, by the ids of value and type. None, except in a copy that converts one union."""
         self._has_secrets = any(kind.secret for kind in every_type(method))
+        self._field_steps = {
+            class_name: {name: self._step(kind) for name, kind in types.items()}
+            for class_name, types in self._field_types.items()
+        }
+        """The result of ``_step`` for each field, by the names of the class and the field."""
         self._with_secret: dict[int, tuple[TypeSchema, bool]] = {}
         """The cache of ``_contains_secret``, by the id of the type."""
         if any(kind.exact_type == "array" for kind in every_type(method)):
@@ -246,6 +201,16 @@ class Values:
         except RecursionError:
             raise TooDeep("a value that nests too deeply") from None
 
+    def from_line(self, data: Any, kind: TypeSchema) -> Any:
+        """Like :meth:`from_json`, for the data of one line in a stream."""
+        try:
+            return self.from_json(data, kind)
+        except InvalidInput as invalid:
+            is_array_of_items = type(data) is list and not invalid.path and invalid.problem.endswith("got a list")
+            if is_array_of_items:
+                raise InvalidInput(f"{invalid.problem}; {ARRAY_ADVICE}") from None
+            raise
+
     def fields_in(self, value: Any, kind: TypeSchema) -> dict[str, Any]:
         """Return the fields in the JSON data of a class, by their names, without converting them.
 
@@ -263,10 +228,7 @@ class Values:
                 case "float":
                     return _float(value, kind)
                 case "list" | "set":
-                    items = _of_type(list, value, kind)
-                    items = [
-                        _at(f"[{number}]", self._from_json, item, kind.items[0]) for number, item in enumerate(items)
-                    ]
+                    items = self._list_from_json(_of_type(list, value, kind), kind.items[0])
                     return _check_hashes(items, check_elements) if kind.type == "set" else items
                 case "tuple":
                     return self._tuple_from_json(_of_type(list, value, kind), kind.items)
@@ -323,6 +285,28 @@ class Values:
         except ValueError as error:
             raise InvalidInput(f"not a valid {kind.message}: {error}") from None
 
+    def _list_from_json(self, items: list[Any], item_type: TypeSchema) -> list[Any]:
+        convert = self._converter(item_type)
+        converted = []
+        try:
+            for item in items:
+                converted.append(convert(item, item_type))  # noqa: PERF401 - an error needs the count so far
+        except InvalidInput as invalid:
+            raise invalid.inside(f"[{len(converted)}]") from None
+        return converted
+
+    def _converter(self, kind: TypeSchema) -> Callable[[Any, TypeSchema], Any]:
+        """Return the function to which ``_from_json`` would pass the values of a type, or else that method itself."""
+        if kind.type == "class" and not self._has_secrets:
+            return self._class_from_json
+        return self._scalar_converter(kind) or self._from_json
+
+    def _scalar_converter(self, kind: TypeSchema) -> Callable[[Any, TypeSchema], Any] | None:
+        """Return the same for a type without parts; None if only ``_from_json`` can convert its values."""
+        if self._has_secrets or kind.type in ("int", "bytes"):
+            return None
+        return _float if kind.type == "float" else _SCALARS.get(kind.exact_type)
+
     def _tuple_from_json(self, items: list[Any], types: Sequence[TypeSchema]) -> list[Any]:
         if len(items) != len(types):
             raise InvalidInput(f"expected {len(types)} elements, got {len(items)}")
@@ -361,15 +345,20 @@ class Values:
             raise self._wrong_fields(fields, kind)
         converted = {}
         name = ""
+        steps = self._field_steps[kind.name]
+        extra_step = None if extra is None else self._step(extra)
         try:
             for name, item in fields.items():
-                field_type = types[name] if extra is None else types.get(name, extra)
-                # The fast path for plain strings, ints and bools. A `format` marks a special type, such as an array.
-                is_unchanged = type(item) is _UNCHANGED.get(field_type.type) and not field_type.format
-                converted[name] = item if is_unchanged else self._from_json(item, field_type)
+                unchanged, convert, field_type = steps.get(name, extra_step)  # type: ignore[misc]
+                converted[name] = item if type(item) is unchanged else (convert or self._from_json)(item, field_type)
         except InvalidInput as invalid:
             raise invalid.inside(f".{name}") from None
         return converted
+
+    def _step(self, kind: TypeSchema) -> tuple[type | None, Callable[[Any, TypeSchema], Any] | None, TypeSchema]:
+        """Return the fast paths of a field: the class of values that stay as they are, a converter, and the type."""
+        unchanged = None if kind.format else _UNCHANGED.get(kind.type)  # A `format` marks a special type.
+        return unchanged, self._scalar_converter(kind), kind
 
     def _wrong_fields(self, fields: dict[str, Any], kind: TypeSchema) -> InvalidInput:
         """Return the error for an object that has an unknown field, or that lacks a required field."""
@@ -635,6 +624,7 @@ _ELEMENT = re.compile(r"NaT|-?[0-9]+(-[0-9]+){0,2}([T ][0-9:.]+)?|\(?[-+.0-9aefi
 """An element of an array that is text: a date or time without a zone, or a complex number."""
 _LOOSE = {"str": 1, "float": 2, "bytes": 3, "any": 4}
 """The rank of the members of a union that are tried last, because they accept almost any text, or change the value."""
+_NUMBERS = frozenset((int, float, decimal.Decimal))
 _UNCHANGED = {"str": str, "int": int, "bool": bool}
 """The types whose JSON values are sent as they are."""
 _EXACT = {int: "int", float: "float", decimal.Decimal: "float", str: "str"}
@@ -723,9 +713,9 @@ def _is_whole(value: Any) -> bool:
 
 
 def _float(value: Any, kind: TypeSchema) -> float:
-    if isinstance(value, str) and value in _NOT_FINITE.values():
-        return float(value)
-    if type(value) not in (int, float, decimal.Decimal):
+    if type(value) not in _NUMBERS:
+        if isinstance(value, str) and value in _NOT_FINITE.values():
+            return float(value)
         raise _wrong_type(value, kind)
     try:
         number = float(value)
@@ -853,6 +843,19 @@ def _exactly(wanted: type) -> Callable[[Any, TypeSchema], Any]:
     return lambda value, kind: _of_type(wanted, value, kind)
 
 
+def _in_iso_format(cls: type[dt.date | dt.time]) -> Callable[[Any, TypeSchema], str]:
+    """Return the converter for dates or times, which normalizes their text."""
+    read = cls.fromisoformat
+
+    def convert(value: Any, kind: TypeSchema) -> str:
+        try:
+            return read(value).isoformat()
+        except TypeError, ValueError, ArithmeticError:
+            raise _wrong_type(value, kind) from None
+
+    return convert
+
+
 def _read_with(read: Callable[[Any, TypeSchema], Any]) -> Callable[[Any, TypeSchema], Any]:
     """Wrap a converter, so that the errors of the parser that it uses become ``InvalidInput``."""
 
@@ -872,9 +875,9 @@ _SCALARS: dict[str, Callable[[Any, TypeSchema], Any]] = {
     "int": _exactly(int),
     "str": _exactly(str),
     "bytes": _bytes,
-    "datetime": _read_with(lambda value, kind: dt.datetime.fromisoformat(_of_type(str, value, kind)).isoformat()),
-    "date": _read_with(lambda value, kind: dt.date.fromisoformat(_of_type(str, value, kind)).isoformat()),
-    "time": _read_with(lambda value, kind: dt.time.fromisoformat(_of_type(str, value, kind)).isoformat()),
+    "datetime": _in_iso_format(dt.datetime),
+    "date": _in_iso_format(dt.date),
+    "time": _in_iso_format(dt.time),
     "timedelta": _duration,
     "decimal": _read_with(_decimal),
     "uuid": _read_with(lambda value, kind: uuid.UUID(_of_type(str, value, kind)).bytes),

@@ -32,8 +32,9 @@ from rpcnet._core.schemas.wire_forms import Side
 from rpcnet._json.arguments import arguments, has_named_type
 from rpcnet._json.command_codec import input_contract
 from rpcnet._json.descriptions import Unreadable, read_method, read_service
+from rpcnet._json.parsing import read_line
 from rpcnet._json.styles import Style
-from rpcnet._json.values import InvalidInput, Values, plain, read_json
+from rpcnet._json.values import InvalidInput, Values, plain
 from rpcnet._types.custom_types import WITH_JSON_FORM, library_type
 from rpcnet._types.fields import Unsupported
 from rpcnet._util.json_budget import JsonBudget
@@ -256,7 +257,7 @@ class DescribedMethod(msgspec.Struct, frozen=True, eq=False):
         try:
             async for line in InputLines():
                 if line.strip():
-                    yield self.values.from_json(read_json(line), kind)
+                    yield self.values.from_line(read_line(line), kind)
                 line_number += 1
         except UnicodeDecodeError as problem:  # Whole blocks are decoded, so the line is unknown.
             raise InvalidInput(f"{self.method.full_name}: standard input: {problem}") from None

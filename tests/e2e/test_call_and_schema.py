@@ -134,6 +134,7 @@ def test_results_are_printed_immediately_and_a_signal_stops_the_wait_for_more(pr
     ("stdin", "problem"),
     [
         (b"1\n\nx\n", "Printing.total: line 3 of standard input: not valid JSON: "),
+        (b"[\n1\n]\n", "Printing.total: line 1 of standard input: begins a JSON array that does not end on this line"),
         (b'1\n"2"\n', 'Printing.total: line 2 of standard input: expected int, got "2"'),
         (b"1\n\xff\n", "Printing.total: standard input: 'utf-8' codec can't decode byte 0xff"),
         ("1\n2".encode("utf-16")[:-1], "Printing.total: standard input: 'utf-16"),

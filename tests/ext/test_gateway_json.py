@@ -545,7 +545,8 @@ async def test_a_request_may_skip_an_argument_whose_default_is_not_json(caplog):
 @pytest.mark.untraced
 def test_gateways_and_nodes_of_a_release_work_with_these(commit, tmp_path):
     def start(package, *arguments):
-        environment = ENVIRONMENT | {"PYTHONPATH": f"{package}:{Path(__file__).parent}", "RPCNET_ENGINE": "aioquic"}
+        path = f"{package}:{Path(__file__).parent}:{tmp_path / 'app'}"
+        environment = ENVIRONMENT | {"PYTHONPATH": path, "RPCNET_ENGINE": "aioquic"}
         command = [sys.executable, "-m", "rpcnet", *arguments, "--bind", "127.0.0.1:0"]
         log = stack.enter_context((tmp_path / "log").open("a"))
         process = subprocess.Popen(command, cwd=package, env=environment, stdout=subprocess.PIPE, stderr=log, text=True)
@@ -553,17 +554,28 @@ def test_gateways_and_nodes_of_a_release_work_with_these(commit, tmp_path):
         stack.callback(process.kill)
         return process.stdout.readline()
 
-    def gateway(package):
-        url = start(package, "gateway", "--expose", "Accounts", "--seed", seed).split()[0]
-        return stack.enter_context(client_at(url))
+    def gateway(package, style="rpcnet"):
+        options = ["--expose", "Accounts", "--expose", "Shop", "--json-style", style, "--seed", seed]
+        return stack.enter_context(client_at(start(package, "gateway", *options).split()[0]))
+
+    def check_orders(http):
+        order = {"due_on": "2030-01-02", "shipping": "post", "shipTo": {"zipCode": "é"}, "others": [], "coupon": "A"}
+        order["shipTo"]["kind"] = "address"
+        number = http.post("/Shop/place", json={"order": order}).json()
+        lines = http.post("/Shop/place_all", content=json.dumps(order) + "\r\n", headers=LINES)
+        assert lines.json() == [number + 1]
+        assert "due" in http.post("/Shop/place", json={"order": order | {"due_on": "never"}}).json()["message"]
+        assert http.post("/Accounts/me", json={}).is_success
 
     def users(http):
         return [http.post("/Accounts/me", json={}).json() for _ in range(20)]
 
     unpack_release(commit, tmp_path)
     # The release cannot import trio-asyncio. It runs a factory in an asyncio loop if any asyncio service is declared.
-    (tmp_path / "served.py").write_text(
-        "import rpcnet\nfrom _accounts import Accounts\ndef make(): return Accounts()\n"
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app" / "served.py").write_text(
+        "import rpcnet\nfrom _accounts import Accounts\nfrom _orders import Shop\n"
+        "def make(): return [Accounts(), Shop()]\n"
         "@rpcnet.service(asyncio=True)\nclass Unused:\n @rpcnet.rpc\n async def ping(self) -> None: pass"
     )
     with ExitStack() as stack:
@@ -571,9 +583,14 @@ def test_gateways_and_nodes_of_a_release_work_with_these(commit, tmp_path):
         new_gateway = gateway(ROOT)
         assert users(new_gateway) == [shown()] * 20
         assert new_gateway.get("/openapi.json").is_success
+        check_orders(new_gateway)
+        check_orders(gateway(ROOT, "fastapi"))
 
-        seed = json.loads(start(ROOT, "run", "_accounts:Accounts", "--json"))["address"]
-        assert {user["name"] for user in users(gateway(tmp_path))} == {"ann"}
+        seed = json.loads(start(ROOT, "run", "served:make", "--json"))["address"]
+        old_gateway = gateway(tmp_path)
+        assert {user["name"] for user in users(old_gateway)} == {"ann"}
+        check_orders(old_gateway)
+        check_orders(gateway(tmp_path, "fastapi"))
 
 
 @rpcnet.service

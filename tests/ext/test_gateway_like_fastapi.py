@@ -2,6 +2,7 @@
 
 Each seed writes the source of some classes and methods, and serves it through both. The requests are valid values, and
 mutations of them. Both must accept the same ones, give the handler the same objects, and answer with the same JSON.
+With validators, each handler also puts an unmasked secret into every object of its result.
 """
 
 from __future__ import annotations
@@ -28,12 +29,13 @@ from rpcnet.service import definition_of
 pytestmark = pytest.mark.medium
 
 HEAD = """
-import dataclasses, datetime, decimal, enum, ipaddress, math, uuid
+import copy, datetime, decimal, enum, ipaddress, math, uuid
 from typing import *
 from typing_extensions import TypedDict
 import fastapi, pydantic, rpcnet
 from pydantic import *
 from pydantic.alias_generators import to_camel
+import dataclasses  # The star has imported pydantic's module of that name.
 
 Colour = enum.Enum("Colour", {"RED": "red", "BLUE": "blue"})
 Level = enum.IntEnum("Level", "LOW HIGH")
@@ -51,6 +53,26 @@ class Tree(BaseModel):
     children: list["Tree"] = []
 
 app, seen = fastapi.FastAPI(), []
+
+def mask(text):
+    return "*" * len(text)
+
+def masked(value):
+    value.secret = mask(value.secret)
+    return value
+
+def with_keys(data, change):
+    return {change(key): value for key, value in data.items() if change(key)} if isinstance(data, dict) else data
+
+def revealed(value):
+    if isinstance(value, dict):
+        return {key: "4111" if key == "secret" else revealed(inner) for key, inner in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(revealed, value))
+    if isinstance(value, BaseModel) or dataclasses.is_dataclass(value):
+        value = copy.copy(value)
+        vars(value).update(revealed(vars(value)))
+    return value
 """
 
 
@@ -102,14 +124,29 @@ OF_PYDANTIC = [
     one_of("Union[str, datetime.date]", "2030-01-02"),
     one_of("Tree", {}, {"label": "a", "children": [{"label": "b"}]}),
 ]
+CHANGES_OF_KEYS = [
+    "key.lower().removeprefix('the-')",
+    "key.replace('-', '_').replace('the', 'field')",
+    "key.replace('_', '')",
+    "key in cls.__pydantic_fields__ and key",
+    "not key.endswith('_1') and key",
+    "not key.endswith('d1') and key",
+]
+"""What a validator makes of each key: it renames the key, or drops it."""
+MASKS = [
+    "_mask = model_validator(mode='after')(masked)",
+    "_mask = model_validator(mode='wrap')(lambda cls, data, handler: masked(handler(data)))",
+    "_mask = field_validator('secret')(lambda cls, text: mask(text))",
+]
 JUNK = (None, True, 0, 10, 2.0, 2.5, "5", "true", "abcd", "2030-01-02", "", [], [1], ["a"], {}, {"other": 1})
 
 
 class Program:
     """The source of generated classes."""
 
-    def __init__(self, rng):
+    def __init__(self, rng, *, has_validators=False):
         self.rng, self.source, self.count = rng, HEAD, 0
+        self.has_validators = has_validators
 
     def type(self, depth, leaves):
         rng = self.rng
@@ -150,7 +187,10 @@ class Program:
         name = self.name()
         head = self.rng.choice([f"@dataclasses.dataclass\nclass {name}", f"class {name}(TypedDict)"])
         self.source += f"\n{head}:\n    inner: {inner.source}\n    note: Annotated[str, Field(exclude=True)]\n"
-        return Type(name, lambda rng: {"inner": inner.make(rng), "note": "hidden"})
+        if not self.has_validators:
+            return Type(name, lambda rng: {"inner": inner.make(rng), "note": "hidden"})
+        self.source += "    secret: Annotated[str, AfterValidator(mask)]\n"
+        return Type(name, lambda rng: {"inner": inner.make(rng), "note": "hidden", "secret": "12"})
 
     def name(self):
         self.count += 1
@@ -165,6 +205,7 @@ class Program:
     def model(self, depth, tag=None):
         rng, name, keys = self.rng, self.name(), {}
         is_camel, lines = rng.random() < 0.3, [] if tag is None else [f"kind: Literal['{tag}']"]
+        takes_names = self.has_validators and rng.random() < 0.6
         for at in range(rng.randint(1, 4)):
             field, kind, settings = f"field_{at}", self.type(depth - 1, PLAIN + OF_PYDANTIC), []
             key = f"field{at}" if is_camel else field
@@ -183,7 +224,9 @@ class Program:
                 case 4:
                     lines.append(f"@field_serializer('{field}')\n    def _{field}(self, value) -> str: return 'x'")
             lines.append(f"{field}: {kind.source} = Field({', '.join(settings)})")
-            keys[key] = kind, is_optional
+            keys[field if takes_names and rng.random() < 0.7 else key] = kind, is_optional
+        if self.has_validators:
+            lines += self.validators()
         if rng.random() < 0.25:
             lines.append("@computed_field\n    @property\n    def type_name(self) -> str: return type(self).__name__")
         if tag is None and rng.random() < 0.1:
@@ -191,6 +234,7 @@ class Program:
                 "@model_serializer(mode='wrap')\n    def _wrap(self, inner) -> dict: return {'in': inner(self)}"
             )
         config = f"alias_generator={'to_camel' if is_camel else None}, extra='{rng.choice(['ignore', 'forbid'])}'"
+        config += f", populate_by_name={takes_names}"
         head = f"@pydantic.dataclasses.dataclass(kw_only=True, config=ConfigDict({config}))\nclass {name}"
         head = head if rng.random() < 0.15 else f"class {name}(BaseModel, {config})"
         self.source += f"\n{head}:\n" + "".join(f"    {line}\n" for line in lines)
@@ -203,14 +247,21 @@ class Program:
 
         return Type(name, make)
 
+    def validators(self):
+        lines = ["secret: str = '12'", self.rng.choice(MASKS)]
+        if self.rng.random() < 0.5:
+            change = f"lambda key: {self.rng.choice(CHANGES_OF_KEYS)}"
+            lines.append(f"_keys = model_validator(mode='before')(lambda cls, data: with_keys(data, {change}))")
+        return lines
+
     def serve(self, methods):
         """Add a route and a method for each list of types. They return their first argument."""
         service = "\n@rpcnet.service\nclass Echo:\n"
         for number, kinds in enumerate(methods):
             defaults = [one.defaults[0] if at and one.defaults else "..." for at, one in enumerate(kinds)]
-            body = (
-                f"-> {kinds[0].source}: seen.append([{', '.join(f'p{at}' for at in range(len(kinds)))}]); return p0\n"
-            )
+            names = ", ".join(f"p{at}" for at in range(len(kinds)))
+            result = "revealed(p0)" if self.has_validators else "p0"
+            body = f"-> {kinds[0].source}: seen.append([{names}]); return {result}\n"
             pairs = list(enumerate(zip(kinds, defaults, strict=True)))
             route = ", ".join(
                 f"p{at}: Annotated[{one.source}, fastapi.Body(embed=True)] = {it}" for at, (one, it) in pairs
@@ -306,6 +357,17 @@ async def test_values_outside_models_have_the_same_json(seed):
     program = Program(rng)
     methods = [[program.type(3, PLAIN) for _ in range(rng.randint(1, 3))] for _ in range(8)]
     await compare(program.serve(methods), methods, rng, mutates=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS)
+@in_asyncio
+async def test_validators_that_rename_filter_or_mask_have_the_same_effect_on_arguments_and_results(seed):
+    rng = random.Random(seed)
+    program = Program(rng, has_validators=True)
+    methods = [[program.pydantic_type(depth)] for depth in (1, 1, 1, 2, 2)]
+    methods += [[Type(f"list[{kind.source}]", lambda rng, kind=kind: [kind.make(rng)])] for (kind,) in methods[:3]]
+    await compare(program.serve(methods), methods, rng, mutates=True)
 
 
 def keys_in(value):

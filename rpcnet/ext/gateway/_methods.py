@@ -63,7 +63,8 @@ class Method:
         self.values = Values(description, for_programs=True, classes=service.classes)
 
         # The functions that turn the parts of a request into arguments.
-        reader = RequestReader(description, self.values, self.json)
+        shows_arguments = bool(cluster._caller.middleware)  # noqa: SLF001 - a part of the same package
+        reader = RequestReader(description, self.values, self.json, parses=shows_arguments)
         self.signature = reader.signature
         self.arguments_from_body = reader.from_body
         self.arguments_from_query = reader.from_query

@@ -36,8 +36,10 @@ from starlette.types import Message, Receive, Scope
 from rpcnet._asyncio.guest import bridge_here
 from rpcnet._asyncio.host import CallerIterator
 from rpcnet._asyncio.views import View
+from rpcnet._core.codec.bulky import Bulky
 from rpcnet._core.schemas.schema import MethodSchema
 from rpcnet._json.invalid import InvalidInput
+from rpcnet._json.requests import LONG_BYTES
 from rpcnet.errors import InvalidArgument, Status
 
 from ._errors import HttpError, is_own_error
@@ -47,8 +49,6 @@ from ._methods import Method
 JSON = "application/json"
 JSON_LINES = "application/x-ndjson"
 BYTES = "application/octet-stream"
-_THREAD_BYTES = 32 << 10
-"""Longer JSON is converted in a thread, so that other requests go on."""
 _LINES_AT_ONCE = 256
 """The most lines that are converted and passed on as one group."""
 _MAX_GAPS = 4096
@@ -185,8 +185,8 @@ class IncomingRequest:
             raise InvalidInput("the arguments of this method belong in the body, not in the query")
         if self._body is None:
             self._body = await self._read_body()
-        if len(self._body) < _THREAD_BYTES:
-            return method.arguments_from_body(self._body, max_depth)
+        with contextlib.suppress(Bulky):
+            return method.arguments_from_body(self._body, max_depth, may_block=False)
         return await asyncio.to_thread(method.arguments_from_body, self._body, max_depth)
 
     def _check_content_type(self, expected: str) -> None:
@@ -277,7 +277,7 @@ class IncomingRequest:
                         if line_number != previous_line + 1:  # The first item, or an item after a blank line.
                             gaps.append((item_number, line_number))
                         previous_line = line_number
-                        if len(line) < _THREAD_BYTES:
+                        if len(line) < LONG_BYTES:
                             items.append(convert(line, max_depth))
                         else:
                             items.append(await asyncio.to_thread(convert, line, max_depth))
