@@ -17,7 +17,7 @@ The rules of this file:
   choose the named members by itself, which a request for FastAPI could not express.
 * The reader's changes to the data must not disable a check. A validator with ``mode="before"`` sees the raw input, and
   may ignore a finished object or an unexpected key. So such validators must also accept the data in the form that
-  FastAPI would give them: with aliases, and with bare members.
+  FastAPI would give them: with the keys that ``request_keys.py`` chooses, and with bare members.
 * Building a set or dict takes quadratic time if many keys have the same hash, and a client can choose such numbers.
   pydantic does not prevent that, so the reader checks the hashes first.
 """
@@ -42,12 +42,13 @@ from rpcnet._types.iterables import with_lists
 from rpcnet._types.levels import Annotation, sent_literal
 from rpcnet._types.models import explain, is_typed_dict
 from rpcnet._types.pydantic_kinds import field_reader, is_root_model
-from rpcnet._types.spellings import Spellings
 from rpcnet._types.union_work import TOO_DEEP, with_shared_limit, with_work_limit
 from rpcnet._types.validator_runs import differing_paths
 
 from .layouts import Layout, layout_of
 from .libraries import adapter_of, pydantic
+from .request_keys import RequestKeys
+from .searches import keys_in, lists_in, long_containers_in
 from .styles import Style
 
 
@@ -137,8 +138,8 @@ class PydanticReader:
         try:
             if self._key_validators:
                 self._check_hashes(data)
-            # First search quickly, without regard to types, for any dict that has both a name and its alias.
-            if self._aliases and any(_given_twice(container, self._aliases) for container in containers_in(data)):
+            # First search quickly, without regard to types, whether the data has both a name and its alias anywhere.
+            if self._aliases and _given_twice(dict.fromkeys(keys_in(data)), self._aliases):
                 self._check_aliases(data, self._described)
             result = self._validate(data)
             return with_lists(result) if self._is_lazy else result  # This reads, and so validates, each Iterable.
@@ -153,7 +154,7 @@ class PydanticReader:
     def _validate_data(self, data: Any) -> Any:
         """Validate data. If pydantic would take too long to choose the members of unions, choose them here."""
         try:
-            has_names = self._names and any(map(self._is_named, containers_in(data)))
+            has_names = self._names and any(map(self._is_named, lists_in(data)))
             return self._validate_with_names(data) if has_names else self._validator(data)
         except Mismatch as mismatch:
             # `TOO_DEEP` is the message of the limit on work. There is no second attempt if a validator sees the raw
@@ -267,7 +268,7 @@ class PydanticReader:
 
         Validators and aliases may move a container to any place, so each long container is tried as each set and dict.
         """
-        for container in containers_in(data, also_in_text=self._parses_text):
+        for container in containers_in(data, also_in_text=True) if self._parses_text else long_containers_in(data):
             if len(container) > MAX_COLLISIONS:
                 # Equal items do not count as a collision, so remove duplicates. The dict for that has the reprs as its
                 # keys, because a client cannot make the hashes of strings collide.
@@ -468,8 +469,10 @@ class _Validator:
         # Converted data already has checked types, and strict mode would refuse JSON forms, such as text for a date.
         self._validate = functools.partial(validate, strict=False) if is_converted else validate
         self._is_lazy = any(part["type"] == "generator" for part in all_parts)
-        self._keys = input_keys(CoreSchema(adapter.core_schema))
-        """The names and aliases in the schema; None if no validator could see which of the two the data uses."""
+        schema = CoreSchema(adapter.core_schema)
+        keys = input_keys(schema)
+        self._keys = None if keys is None else RequestKeys(schema, keys, self._validate_eagerly)
+        """Chooses between names and aliases; None if no validator could see which of the two the data uses."""
         self._is_converted = is_converted
 
     def __call__(self, data: Any, other_members: Collection[str] = ()) -> Any:
@@ -477,8 +480,7 @@ class _Validator:
         try:
             if self._keys is None:
                 return self._validate(data, by_alias=self._by_alias, by_name=True)
-            # A validator may look for a field under its name or under its alias. `Spellings` translates the keys.
-            return Spellings(self._keys, self._validate_eagerly, data, is_by_name=self._is_converted).with_aliases()
+            return self._keys.validate_converted(data) if self._is_converted else self._keys.validate_sent(data)
         except ValueError as error:
             place, problem = explain(error, other_members)
             raise Mismatch(problem, place) from None
