@@ -232,10 +232,13 @@ class Writers:
             return write
 
         # The constructor does not take this field (`argument` is None), so the codec has accepted any value in it.
+        check = self._conversions.of(annotation).pack if field.field.must_arrive else _same
+
         def write_if_valid(value: Any) -> Any:
             try:
+                check(value)
                 return write(value)
-            except TypeError, AttributeError, ValueError, StopIteration:
+            except Mismatch, TypeError, AttributeError, ValueError, StopIteration:
                 return _ABSENT
 
         return write_if_valid

@@ -76,7 +76,7 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from queue import Empty, SimpleQueue
 from time import monotonic, sleep
@@ -189,26 +189,6 @@ class ExitLimit:
             self.note_stopped(code)
             atexit.register(self._claim_exit_handlers)
             self._note_returned()
-
-    @contextmanager
-    def started_by(self, signals: Iterable[int], drain_timeout: float) -> Iterator[None]:
-        """Start the countdown when one of the signals arrives during the block.
-
-        Each signal must already have a handler, which is still called.
-        """
-        handlers: dict[int, Any] = {number: signal.getsignal(number) for number in signals}
-
-        def on_signal(number: int, frame: FrameType | None) -> None:
-            self.start(drain_timeout)
-            handlers[number](number, frame)
-
-        for number in handlers:
-            signal.signal(number, on_signal)
-        try:
-            yield
-        finally:
-            for number, handler in handlers.items():
-                signal.signal(number, handler)
 
     @property
     def has_started(self) -> bool:

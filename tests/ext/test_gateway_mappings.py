@@ -55,6 +55,28 @@ async def test_an_optional_mapping_is_an_object_and_a_sentinel_is_left_out(style
         assert "/Books/update" in (await http.get("/openapi.json")).json()["paths"]
 
 
+class Refused(rpcnet.ApplicationError):
+    def __init__(self, code: int, extra: dict[str, Any]) -> None:
+        super().__init__("refused")
+        self.code = code
+        self.extra = extra
+
+
+@in_both_styles
+@in_asyncio
+async def test_an_error_is_written_without_a_stored_parameter_that_cannot_be_sent(style):
+    @rpcnet.service
+    class Desk:
+        @rpcnet.rpc(raises=[Refused])
+        async def ask(self) -> None:
+            raise Refused(77, {"cause": OSError()})
+
+    async with site(Desk(), style) as (http, _):
+        response = await http.post("/Desk/ask", json={})
+    assert response.status_code == 400, response.text
+    assert ('"code":77' in response.text, '"extra"' in response.text) == (True, False)
+
+
 @pytest.mark.skipif(not hasattr(builtins, "frozendict"), reason="frozendict is new in Python 3.15")
 @in_both_styles
 @in_asyncio

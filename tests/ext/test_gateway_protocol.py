@@ -27,6 +27,7 @@ from _gateway_processes import (
 )
 
 from _stepping import PATIENCE, run_program
+from rpcnet._processes.stop_signals import COPY_SECONDS
 from rpcnet.cli.gateway import _Options
 from rpcnet.ext.gateway._protocol import HttpConnection
 
@@ -317,9 +318,29 @@ def test_it_needs_no_uvicorn_and_a_second_signal_cuts_the_drain_short(node):
         assert b"\r\ndate: " in events.socket.recv(1000)
         process.terminate()
         assert idle.socket.recv(1) == b""
+        time.sleep(COPY_SECONDS)
         assert process.poll() is None
         process.send_signal(signal.SIGINT)
         assert process.wait(PATIENCE) == 1
+
+
+@slow
+@posix
+def test_a_hangup_starts_the_drain_and_a_copy_of_a_signal_does_not_end_it(node):
+    prelude = "import rpcnet._processes.stop_signals as signals; signals.COPY_SECONDS = 600"
+    with (
+        gateway(node, "--drain-timeout", "3600", prelude=prelude) as (process, url),
+        Client(url, b"") as idle,
+        Client(url, request("/Store/news", count=1, then="wait")) as events,
+    ):
+        assert b"\r\ndate: " in events.socket.recv(1000)
+        process.send_signal(signal.SIGHUP)
+        assert idle.socket.recv(1) == b""
+        process.send_signal(signal.SIGINT)
+        with pytest.raises(subprocess.TimeoutExpired):  # No event says that a signal was ignored.
+            process.wait(0.5)
+        events.socket.close()
+        assert process.wait(PATIENCE) == 128 + signal.SIGHUP
 
 
 @slow

@@ -13,7 +13,7 @@ import rpcnet
 from rpcnet._json.bodies import head_of
 from rpcnet._json.node_codec import NodeCodec
 from rpcnet._json.styles import Style
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 CONFIG = ConfigDict(alias_generator=to_camel, populate_by_name=True)
 

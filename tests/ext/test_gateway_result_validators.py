@@ -17,7 +17,7 @@ import rpcnet
 from rpcnet._json.bodies import embedded
 from rpcnet._json.node_codec import NodeCodec
 from rpcnet._json.styles import Style
-from rpcnet.service import definition_of
+from rpcnet.services import definition_of
 
 NUMBER = "4111111111111111"
 MASKED = "************1111"

@@ -25,6 +25,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from _ports import free_address
 from _stepping import PATIENCE
+from rpcnet._processes.stop_signals import COPY_SECONDS
 from rpcnet.cli.app import app
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
@@ -241,17 +242,24 @@ def test_the_command_fails_if_no_process_can_start(node, tmp_path):
         assert "this release is broken" in gateway.output
 
 
-@pytest.mark.parametrize("name", ["SIGKILL", "SIGHUP"])
-def test_no_process_outlives_the_parent_even_if_it_is_blocked(node, tmp_path, name):
-    usual = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests may run under nohup
+def test_a_hangup_drains_the_children(node, tmp_path):
     with Command(tmp_path, node) as gateway:
-        signal.signal(signal.SIGHUP, usual)
+        _, stream = gateway.open_stream()
+        gateway.process.send_signal(signal.SIGHUP)
+        until(gateway.refuses_connections)
+        gateway.end_streams()
+        assert END_OF_STREAM in stream.read()
+        assert gateway.exit_code() == 128 + signal.SIGHUP
+
+
+def test_no_process_outlives_the_parent_even_if_it_is_blocked(node, tmp_path):
+    with Command(tmp_path, node) as gateway:
         streams = dict(gateway.open_stream() for _ in range(2))
         children = children_of(gateway.process.pid)
         assert set(streams) < set(children)
         freeze(min(streams))
-        gateway.process.send_signal(signal.Signals[name])
-        assert gateway.exit_code() == -signal.Signals[name]
+        gateway.process.kill()
+        assert gateway.exit_code() == -signal.SIGKILL
         assert gateway.refuses_connections()
         until(lambda: have_ended(children))
 
@@ -310,6 +318,7 @@ def test_ctrl_c_drains_and_a_second_one_ends_the_requests(node, tmp_path):
         idle = gateway.next_pid()
         os.killpg(gateway.process.pid, signal.SIGINT)
         until(lambda: have_ended([idle]))
+        time.sleep(COPY_SECONDS)
         assert gateway.process.poll() is None
         os.killpg(gateway.process.pid, signal.SIGINT)
         assert gateway.exit_code() == 1

@@ -25,7 +25,7 @@ another has room. Each imports ``--client-middleware``, as the parent does, and 
 passphrase, and a TLS session can only be resumed in the child that began it.
 
 A blocked child is not replaced, but gets no further connections once about 40 wait for it. SIGTERM to one child drains
-and replaces it. SIGHUP to the parent kills all children, just as it ends a gateway with one process.
+and replaces it.
 """
 
 from __future__ import annotations
@@ -38,18 +38,19 @@ import socket
 import subprocess
 import sys
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 
 import trio
 
 from rpcnet._core.calls.framing import Frame
 from rpcnet._handlers.processes.app_metrics import Family
 from rpcnet._processes.app_metrics import COLLECT_TIMEOUT, Part, merged
-from rpcnet._processes.exit_limit import exit_limit
 from rpcnet._processes.launching import Launcher, spawn
 from rpcnet._processes.process import cause_of_exit
 from rpcnet._processes.process_socket import ProcessSocket
+from rpcnet._processes.stop_signals import STOP_SIGNALS, stop_signals
 from rpcnet._processes.supervisor import pause_before_restart, running_reaper
 
 from ._child import Message, PassedConnections, argument_of, tell
@@ -197,13 +198,11 @@ class GatewayParent:
 
         The context manager ``beside`` is open meanwhile, for example to serve the metrics.
         """
-        signal_numbers = (signal.SIGTERM, signal.SIGINT)
-        with (
-            trio.open_signal_receiver(*signal_numbers) as signals,
-            exit_limit.started_by(signal_numbers, self._drain_timeout),
-        ):
+        call_soon: Callable[..., None] = trio.lowlevel.current_trio_token().run_sync_soon
+        on_first = partial(call_soon, self._on_first_signal)
+        on_second = partial(call_soon, self._on_second_signal)
+        with stop_signals(STOP_SIGNALS, self._drain_timeout, on_first, on_second):
             async with beside, running_reaper() as reap, trio.open_nursery() as self._tasks:
-                self._tasks.start_soon(self._follow_signals, signals)
                 self._tasks.start_soon(self._serve_and_drain)
                 # Each task here keeps one child running. The block ends when all children have ended for good.
                 async with trio.open_nursery() as nursery:
@@ -231,17 +230,17 @@ class GatewayParent:
 
     # --- the shutdown
 
-    async def _follow_signals(self, signals: AsyncIterator[int]) -> None:
-        """Start the drain at the first signal. A later SIGINT, as from a second Ctrl-C, cuts the drain short."""
-        async for number in signals:
-            if number == signal.SIGINT:
-                self._exit_code = self._exit_code or 128 + number  # 130, as shells report an end by Ctrl-C.
-                if self._stopping.is_set():
-                    self._end_drain()
-            self._stopping.set()
+    def _on_first_signal(self, number: int) -> None:
+        """Start the drain."""
+        self._stopping.set()
+        if number != signal.SIGTERM:
+            self._exit_code = self._exit_code or 128 + number  # As shells report an end by a signal.
 
-    def _end_drain(self) -> None:
-        """End the children immediately, after a second signal. A child that is draining cuts that short on SIGINT."""
+    def _on_second_signal(self, number: int) -> None:
+        """End the children immediately after a SIGINT. A child that is draining cuts that short on SIGINT too."""
+        if number != signal.SIGINT:
+            return
+        self._exit_code = self._exit_code or 128 + number
         for child in self._children:
             if child.state is _State.ENDING:
                 child.send_signal(signal.SIGINT)
@@ -336,11 +335,11 @@ class GatewayParent:
 
     def _note_exit(self, code: int) -> None:
         """Let the command fail if a child may have lost requests during the shutdown."""
-        interrupted = 128 + signal.SIGINT
+        clean_codes = (0, 128 + signal.SIGINT, 128 + signal.SIGHUP)
         # A negative code means that a signal has killed the child. While a child serves, it handles SIGTERM and SIGINT.
         # So if one of these has killed it, it was not serving, and has lost no request.
-        is_clean = code in (0, interrupted, -signal.SIGTERM, -signal.SIGINT)
-        if not is_clean and self._exit_code in (0, interrupted):
+        is_clean = code in clean_codes or -code in STOP_SIGNALS
+        if not is_clean and self._exit_code in clean_codes:
             self._exit_code = 1
 
     async def _run_child(self, child: _Child, reap: Callable[[int], None]) -> int:

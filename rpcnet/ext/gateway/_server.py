@@ -10,9 +10,11 @@ The rules of this file:
   start later, or load a model for minutes.
 * The probes ``/livez`` and ``/readyz`` need no token, so their answers name no service and no node.
 * Headers of proxies are ignored, so that a client cannot claim another address.
-* SIGTERM and SIGINT start the *drain*: new connections are refused, and running requests get ``drain_timeout`` seconds.
-  After that, they get an error, and a moment to read it. A further SIGINT ends them immediately.
-* The exit code is 1 if the end of the drain has cut off a request. Otherwise it is 130 after SIGINT, and else 0.
+* A signal (``stop_signals.py``) starts the *drain*: new connections are refused, and running requests get
+  ``drain_timeout`` seconds. After that, they get an error, and a moment to read it. A later SIGINT ends them
+  immediately.
+* The exit code is 1 if the end of the drain has cut off a request. Otherwise it is 0 after SIGTERM, and 128 + n after
+  another signal n.
 
 ``/readyz`` fails once the cluster is *lost*: every known node and seed has been tried, and none has been reachable for
 10 seconds. Trying many silent machines can take over a minute. One missing service does not make the gateway unready,
@@ -30,7 +32,7 @@ import signal
 import socket
 import ssl
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
@@ -41,7 +43,7 @@ import rpcnet
 from rpcnet._asyncio.program import new_loop
 from rpcnet._core.addresses import format_address, parse_address
 from rpcnet._net.security.identity import has_expired
-from rpcnet._processes.exit_limit import exit_limit
+from rpcnet._processes.stop_signals import STOP_SIGNALS, stop_signals
 
 from ._app import Gateway
 from ._connections import LimitedServer
@@ -49,7 +51,6 @@ from ._errors import send_in_time
 
 _RETRY_INTERVAL = 1.0
 _BACKLOG = 2048
-_SIGNALS = [getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGBREAK") if hasattr(signal, name)]
 _YOUNG_OBJECTS = 20_000
 """The garbage collector only runs when the number of objects has grown by this much; see ``_calm_collector``."""
 _ERROR_TIMEOUT = 2
@@ -139,8 +140,7 @@ class GatewayServer:
                 self.stopping.set()
 
         async def serve() -> None:
-            # `exit_limit` ends the process by force if it has not exited some time after the drain.
-            with self._signals(), exit_limit.started_by(_SIGNALS, self._drain_timeout):
+            with self._signals():
                 following = asyncio.create_task(follow(self.url_of(listening)))
                 try:
                     await self._serve(listening)
@@ -174,11 +174,16 @@ class GatewayServer:
             await asyncio.wait([draining], timeout=_ERROR_TIMEOUT)
             draining.cancel()
 
-    def _on_signal(self, number: int) -> None:
-        """Begin the drain. A SIGINT during the drain ends it."""
+    def _on_first_signal(self, number: int) -> None:
+        """Begin the drain."""
         self.stopping.set()
+        if number != signal.SIGTERM:
+            self._exit_code = self._exit_code or 128 + number  # as in a shell, unless a request was cut off
+
+    def _on_second_signal(self, number: int) -> None:
+        """End the drain, if the signal is SIGINT."""
         if number == signal.SIGINT:
-            self._exit_code = self._exit_code or 128 + number  # 130, as in a shell, unless a request was cut off
+            self._exit_code = self._exit_code or 128 + number
             if self._draining is not None:
                 self._draining.cancel()
 
@@ -199,20 +204,12 @@ class GatewayServer:
         # protocol is IPPROTO_TCP. So wrap the same descriptor in a socket that names that protocol.
         return socket.socket(listener.family, listener.type, socket.IPPROTO_TCP, listener.detach())
 
-    @contextlib.contextmanager
-    def _signals(self) -> Iterator[None]:
-        """Pass the signals to :meth:`_on_signal` while the block runs."""
-        call_soon = asyncio.get_running_loop().call_soon_threadsafe  # Windows has no add_signal_handler
-
-        def handle(number: int, _: object) -> None:
-            call_soon(self._on_signal, number)
-
-        previous_handlers = {number: signal.signal(number, handle) for number in _SIGNALS}
-        try:
-            yield
-        finally:
-            for number, handler in previous_handlers.items():
-                signal.signal(number, handler)
+    def _signals(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context manager that passes the signals to the event loop."""
+        call_soon: Callable[..., object] = asyncio.get_running_loop().call_soon_threadsafe
+        on_first = functools.partial(call_soon, self._on_first_signal)
+        on_second = functools.partial(call_soon, self._on_second_signal)
+        return stop_signals(STOP_SIGNALS, self._drain_timeout, on_first, on_second)
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
         """The ASGI application of the server: answer the probes here, and pass all other requests to the gateway."""
