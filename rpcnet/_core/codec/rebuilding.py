@@ -123,8 +123,11 @@ class Rebuilder:
             _, error = outcomes[self.cls, id(value)]
             if error is None:
                 return
-            # The callers add their steps to the path of a `Mismatch`, so each needs its own.
-            raise Mismatch(error.problem, error.path) if isinstance(error, Mismatch) else error
+            try:
+                # The callers add their steps to the path of a `Mismatch`, so each needs its own.
+                raise Mismatch(error.problem, error.path) if isinstance(error, Mismatch) else error
+            finally:
+                del error  # It would form a cycle with its traceback and this frame, which would keep the value alive.
 
         model = self._model
         # A field with `init=False` is not sent if its value does not match its annotation, so `packed` may lack it.

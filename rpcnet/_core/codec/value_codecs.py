@@ -137,6 +137,8 @@ class ValueCodec(ABC):
                 if passes_round_trips(checks):
                     return cast(bytes, body)
             return self._encode_in_python(value, may_block=may_block, may_change=may_change)
+        except MemoryError as error:  # from a checkpoint between the checks
+            raise self._encoding_error(error, value) from None
         finally:
             KNOWN_OUTCOMES.reset(token)
             outcomes.clear()  # The traceback of an error refers to this dict, and the cycle would keep the value alive.

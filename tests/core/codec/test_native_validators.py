@@ -9,7 +9,9 @@ import datetime as dt
 import decimal
 import enum
 import functools
+import gc
 import itertools
+import weakref
 from collections.abc import Callable, Iterable
 from typing import Annotated, Any, Literal, NamedTuple
 
@@ -351,6 +353,30 @@ def test_an_object_is_checked_again_in_each_message() -> None:
     with pytest.raises(TypeError, match=r"result\[0\]\.number: Item rejects it: rejected"):
         native.encode_result(items)
     assert native.encode_result(items[1:]) == cbor2.dumps([{"number": 1}])
+
+
+def test_a_refused_object_is_freed_without_the_garbage_collector() -> None:
+    native, items = Pair(list[Item]).native, [Item.model_construct(number=2)]
+    alive = weakref.ref(items[0])
+    gc.disable()
+    try:
+        with pytest.raises(TypeError, match="Item rejects it"):
+            native.encode_result(items)
+        items.clear()
+        assert alive() is None
+    finally:
+        gc.enable()
+
+
+def test_running_out_of_memory_between_the_checks_is_reported_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
+    native, items = Pair(list[Item]).native, [Item(number=1)] * 2
+    monkeypatch.setattr("rpcnet._core.codec.bulky._PACE", 1)
+    monkeypatch.setattr("rpcnet._core.codec.bulky._SPARE_BYTES", 1 << 60)
+    with pytest.raises(rpcnet.ResourceExhausted, match="not enough memory to convert the result"):
+        native.encode_result(items)
+    with pytest.raises(rpcnet.ResourceExhausted, match="not enough memory to convert the arguments") as caught:
+        native.encode_arguments((items,), {})
+    assert caught.value.never_ran
 
 
 def test_the_arguments_of_long_requests_are_checked_once() -> None:
