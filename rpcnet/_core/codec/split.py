@@ -135,7 +135,7 @@ class SplitConversions(Conversions):
         """Create the usual conversion. If the values can be pieces, let its functions write and accept wrappers."""
         conversion = super()._make(described)
         if described.form is Form.CLASS and not is_root_model(described.type):
-            conversion = msgspec.structs.replace(conversion, unpack=self._or_fields(described, conversion.unpack))
+            conversion = msgspec.structs.replace(conversion, unpack=self._from_fields(described))
         plan = self._planner.without_constraints(described)
 
         # Sending. A scalar is not worth a piece. A union is left to its members, each of which comes here by itself.
@@ -156,10 +156,11 @@ class SplitConversions(Conversions):
             else conversion
         )
 
-    def _or_fields(self, described: Annotation, unpack: Unpack) -> Unpack:
+    def _from_fields(self, described: Annotation) -> Unpack:
         """Return a function that creates an object from the fields that the native codec has read.
 
-        It runs the code of the class, after unpacking those fields that have code themselves.
+        It runs the code of the class, after unpacking those fields that have code themselves. The function never gets
+        ordinary packed data: a message that the native codec declines is unpacked by the conversions in ``_whole``.
         """
         cls = described.type
         fields = fields_of(described)
@@ -171,8 +172,6 @@ class SplitConversions(Conversions):
         ]
 
         def unpack_fields(value: Any, _: Any) -> Any:
-            if type(value) is not dict or _FIELDS not in value:
-                return unpack(value, None)
             values = value[_FIELDS]
             for name, unpack_field in unfinished:
                 if name in values:
