@@ -32,7 +32,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from rpcnet._types.annotations import fields_of
-from rpcnet._types.fields import EXTRA_KEY, UNSET_KEY, Field, Model
+from rpcnet._types.fields import EXTRA_KEY, UNSET_KEY, Field, Model, is_sentinel
 from rpcnet._types.frozen_dicts import DICTS
 from rpcnet._types.levels import Annotation
 from rpcnet._types.models import explain, forbids_unknown_fields, is_typed_dict, model_of, same_classes
@@ -269,13 +269,14 @@ def _finisher(members: _Members, rebuilder: Rebuilder) -> _Finish:
     A class without delegated fields only needs the check.
     """
     delegated = [(field.name, field.delegate.dump, conversion.pack) for field, conversion in members if field.delegate]
+    sentinels = {field.name: field.default for field, _ in members if is_sentinel(field.default)}
     order = [*(field.name for field, _ in members), UNSET_KEY]
 
     def attempt(value: Any, content: dict[str, Any], packed: dict[str, Any], *, exclude_unset: bool) -> None:
         """Add the JSON data of the delegated fields to ``packed``, and check the round trip."""
         dumped = {}
         for name, dump, pack in delegated:
-            if name in content:
+            if name in content and not (name in sentinels and content[name] is sentinels[name]):
                 try:
                     dumped[name] = dump(value, exclude_unset=exclude_unset)
                 except Exception as error:  # noqa: BLE001 - code of the application

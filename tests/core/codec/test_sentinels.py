@@ -22,6 +22,12 @@ class Model(pydantic.BaseModel):
     pages: int = 0
 
 
+@pydantic.dataclasses.dataclass
+class Validated:
+    title: str | MISSING = MISSING
+    pages: int = 0
+
+
 @dataclasses.dataclass
 class Plain:
     title: str | None = UNCHANGED
@@ -35,7 +41,7 @@ class Named:
 
 
 @pytest.mark.parametrize("engine", [None, NATIVE])
-@pytest.mark.parametrize("cls", [Model, Plain, Named])
+@pytest.mark.parametrize("cls", [Model, Validated, Plain, Named])
 def test_a_field_that_has_its_sentinel_is_left_out(cls: Any, engine: Any) -> None:
     one = codec(result=cls, engine=engine)
     sentinel = cls().title
