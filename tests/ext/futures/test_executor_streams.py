@@ -249,3 +249,32 @@ def test_a_kept_value_is_refused_if_its_generator_may_be_drawn_from_again(module
 )
 def test_tasks_get_streams_if_no_kept_value_depends_on_them(modules, load, text):
     assert len({number for _, number in modules[1].map(load(text).both, range(6), chunksize=1)}) == 6
+
+
+SAMPLER = "def salts():\n return sampler()()\n@functools.cache\ndef sampler():\n "
+LAZY = "KEPT = None\ndef salts():\n global KEPT\n if not KEPT:\n  "
+DRAWN_LATER = {
+    "lambda": SAMPLER + "return lambda: rng.random()",
+    "method": SAMPLER + "return rng.random",
+    "inner function": SAMPLER + "def sample():\n  return rng.random()\n return sample",
+    "iterator": LAZY + "KEPT = (rng.random() for _ in range(9))\n return next(KEPT)",
+    "buffer": LAZY + "KEPT = [rng.random()]\n spare = KEPT\n return spare.pop()",
+}
+
+
+@pytest.mark.parametrize("as_script", [False, True], ids=["module", "script"])
+@pytest.mark.parametrize("form", DRAWN_LATER)
+def test_code_that_is_kept_and_draws_in_each_task_gets_streams(modules, load, form, as_script):
+    numbers = set(modules[1].map(load(DRAWN_LATER[form], as_script=as_script).sign, range(6), chunksize=1))
+    assert (len(numbers), random.Random(0).random() in numbers) == (6, False)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "@functools.cache\ndef salts():\n return sum(many())\ndef many():\n return (rng.random() for _ in 'a')",
+        "@functools.cache\ndef salts():\n def one():\n  return rng.random()\n return one()",
+    ],
+)
+def test_code_that_a_cached_function_runs_itself_gives_all_workers_the_same_value(modules, load, text):
+    assert set(modules[1].map(load(text).sign, range(6), chunksize=1)) == {random.Random(0).random()}

@@ -25,7 +25,7 @@ from rpcnet.ext.futures._script.caches import CachedFunction
 from rpcnet.ext.futures._script.scopes import MAIN
 
 from .source import MUTATORS, Action, Body, Effect, LazyBlock, Source
-from .writes import MAX_WRAPPERS, Sources, Visit, Writes
+from .writes import MAX_WRAPPERS, Sources, Visit, Writes, without_alias
 
 _VARIABLE_ARGUMENTS = 0x04 | 0x08
 """The flags of a code object with ``*args`` or ``**kwargs``."""
@@ -37,6 +37,8 @@ class Site(NamedTuple):
     label: str
     is_keyed: bool
     """Whether it runs again for each new key or argument."""
+    function: str = ""
+    """The qualified name of the cached function, if it is one."""
 
 
 class Draws(Writes):
@@ -55,7 +57,13 @@ class Draws(Writes):
         site = visit.context if isinstance(visit.context, Site) else None
         if site is not None:
             self.bodies_in_sites.add(visit.body)
-        site = self._context = site or _site_around(effect, visit, self._sources[visit.module])
+        source = self._sources[visit.module]
+        is_outermost = site is None or visit.body in source.functions.get(site.function, ())
+        if is_outermost and effect.line in visit.body.deferred_lines:
+            site = None  # What is kept is code, such as `lambda: rng.random()`, which draws anew in each task.
+        else:
+            site = site or _site_around(effect, visit, source)
+        self._context = site
         if type(value) in (BuiltinMethodType, MethodType):  # as after `uniform = rng.random`
             owner = value.__self__
         is_passed_on = effect.action is Action.READS and streams.is_generator(type(value))
@@ -131,7 +139,7 @@ def _site_of(function: Any) -> Site | None:
         return None
     code = function.__code__
     has_parameters = bool(code.co_argcount or code.co_kwonlyargcount or code.co_flags & _VARIABLE_ARGUMENTS)
-    return Site(f"the cached function {function.__qualname__}()", has_parameters)
+    return Site(f"the cached function {function.__qualname__}()", has_parameters, code.co_qualname)
 
 
 def _site_around(effect: Effect, visit: Visit, source: Source) -> Site | None:
@@ -144,8 +152,9 @@ def _site_around(effect: Effect, visit: Visit, source: Source) -> Site | None:
 
 def _is_only_writer(block: LazyBlock, source: Source) -> bool:
     """Return whether a block fills its global, and no function empties it again, as with a buffer of numbers."""
-    effects = (effect for bodies in source.functions.values() for body in bodies for effect in body.effects)
-    lines = [effect.line for effect in effects if effect.chain[0] == block.name and _is_write(effect)]
+    bodies = (body for bodies in source.functions.values() for body in bodies)
+    writes = ((effect, body) for body in bodies for effect in body.effects if _is_write(effect))
+    lines = [effect.line for effect, body in writes if without_alias(effect, body)[0] == block.name]
     return bool(lines) and all(line in block.lines for line in lines)
 
 

@@ -67,6 +67,8 @@ class Body:
     imported_modules: list[tuple[str, int]] = attrs.field(factory=list)
     """All that its statements may import, each with the line."""
     lazy_blocks: list[LazyBlock] = attrs.field(factory=list)
+    deferred_lines: set[int] = attrs.field(factory=set)
+    """The lines of code that it returns or stores in a global without running it, as in ``return lambda: x``."""
 
 
 class Source(NamedTuple):
@@ -144,9 +146,28 @@ def _body_of(function: _Function, first_line: int) -> Body:
             blocks.append(block)
     body.locals = bindings.keys() - declared_globals
     body.lazy_blocks = [block for block in blocks if block.name not in body.locals]
+    body.deferred_lines = {first_line + line for line in _deferred_lines(function, declared_globals)}
     body.aliases = {name: aliases[name] for name in body.locals if aliases.get(name) and bindings[name] == 1}
     _read(function.body if isinstance(function.body, list) else [function.body], body, first_line, is_top_level=False)
     return body
+
+
+def _deferred_lines(function: _Function, declared_globals: set[str]) -> Iterator[int]:
+    """Yield the lines of the functions, methods and generator expressions that a function hands out."""
+    nodes = [node for node in ast.walk(function) if isinstance(node, (ast.FunctionDef, ast.Return, ast.Assign))]
+    inner = {node.name: node for node in nodes if isinstance(node, ast.FunctionDef) and node is not function}
+    of_inner = {node for definition in inner.values() for node in ast.walk(definition)}
+    for node in set(nodes) - of_inner:
+        match node:
+            case ast.Return(value):
+                pass
+            case ast.Assign([ast.Name(name)], value) if name in declared_globals:
+                pass
+            case _:
+                continue
+        code = inner.get(value.id, value) if isinstance(value, ast.Name) else value
+        if isinstance(code, (ast.FunctionDef, ast.Lambda, ast.GeneratorExp)) or (code and _chain(code)):
+            yield from range(code.lineno, (code.end_lineno or 0) + 1)
 
 
 def _lazy_block(statement: ast.If, function: _Function, first_line: int) -> LazyBlock | None:

@@ -204,7 +204,7 @@ class Writes:
         for effect in visit.body.effects:
             if effect.action is Action.READS and not self._follows_references:
                 continue
-            owner, value = self._look_up(visit, _without_alias(effect, visit.body))
+            owner, value = self._look_up(visit, without_alias(effect, visit.body))
             if not self._admit(visit, effect, owner, value):
                 continue
             if effect.action is Action.READS and type(value) is ModuleType:
@@ -332,7 +332,7 @@ def _is_own(function: Any) -> bool:
     return is_wrapper or program.own_module_of(function) is not None
 
 
-def _without_alias(effect: Effect, body: Body) -> Chain:
+def without_alias(effect: Effect, body: Body) -> Chain:
     """Return the chain of an effect, with an alias at its start replaced by what the alias stands for."""
     first, *rest = effect.chain
     is_definition = effect.action is Action.ASSIGNS and not rest
