@@ -32,7 +32,9 @@ recursion limit and the context of ``decimal`` are from that moment too.
 * If your module has the name of a standard module, such as ``calendar.py``, rename it, because rpcnet may have imported
   the standard module first.
 * If a setting refers to an object that another variable of a module or a class holds, as after ``UNITS = METRIC``, a
-  worker uses its own ``METRIC``, unless that has other content. An object that only a container holds is copied.
+  worker uses its own ``METRIC``, unless that has other content. An object that only a container holds is copied,
+  and so is ``METRIC`` if the setting also refers to an object inside it. Two constants that have other content in
+  the script are copied separately, so they no longer share any object.
 * A path that a module derives from its ``__file__`` stays the host's own path, until the script really changes it.
 * A function of the script that is stored in a variable of a module has its own copy of the script's globals.
 

@@ -286,3 +286,36 @@ def test_settings_are_found_behind_containers_and_behind_modules_that_the_script
     config = "INNER = PROXIED = UNLOADED = 0\n"
     unloaded = "from config import UNLOADED\ndef read():\n    return UNLOADED\n"
     assert output_of(tmp_path, config=config, unloaded=unloaded, routes=routes, script=WITH_ROUTES) == ["1 2 3 False"]
+
+
+TREE = """
+import enum
+
+class Kind(enum.Enum):
+    PLAIN = 1
+
+class Node:
+    def __init__(self, parent=None):
+        self.parent, self.children, self.kind = parent, [], Kind.PLAIN
+        if parent:
+            parent.children.append(self)
+
+ROOT, OTHER = Node(), Node()
+Node(ROOT)
+CHOSEN = None
+
+def read():
+    leaf, other = CHOSEN
+    return leaf in leaf.parent.children, other is OTHER
+"""
+WITH_LEAF = """
+from rpcnet.ext.futures import ClusterExecutor
+import tree
+tree.CHOSEN = tree.ROOT.children[0], tree.OTHER
+with ClusterExecutor(1) as pool:
+    print(*pool.submit(tree.read).result())
+"""
+
+
+def test_a_setting_with_a_part_of_a_constant_has_that_part_only_once(tmp_path):
+    assert output_of(tmp_path, tree=TREE, script=WITH_LEAF) == ["True True"]

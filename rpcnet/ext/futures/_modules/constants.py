@@ -6,6 +6,9 @@ would give the worker a copy, for which ``UNITS == METRIC`` is false. So the pic
 
 The constant travels too, in a pickle of its own, because the script may have changed it in a way that the source does
 not show. A worker uses its own object if that has the same content, and otherwise the copy.
+
+If the rest of the setting refers to a part of the constant, as a node of a tree and its constant root do, the constant
+is copied with the setting. Otherwise the worker would have that part twice.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 import importlib
 from collections.abc import Iterable
 from contextlib import suppress
+from enum import Enum
 from types import ModuleType
 from typing import Any
 
@@ -51,6 +55,11 @@ def _has_identity(value: object) -> bool:
         return True
     # Functions, descriptors and None are built in, and are pickled by name.
     return kind.__eq__ is object.__eq__ and kind.__module__ not in ("builtins", "functools")
+
+
+def is_part(value: object) -> bool:
+    """Return whether a program may notice if two pickles each bring their own copy of an object."""
+    return _has_identity(value) and not isinstance(value, Enum)
 
 
 def own_or_copy(place: Place, copy: object) -> object:

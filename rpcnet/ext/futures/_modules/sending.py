@@ -75,19 +75,34 @@ class _ValuePickler(TaskPickler):
         self._known_constants = known_constants
         self.constants: dict[Place, Pickle] = {}
         """The pickles of the constants that the value has named."""
+        self._parts: dict[int, object] = {}
+        """The objects that were copied into the pickle, by their ``id``."""
+        self._parts_of_constants: dict[int, dict[int, object]] = {}
+        """The same for the pickle of each named constant, by the ``id`` of that constant."""
 
     def reducer_override(self, value: Any) -> Any:
         place = self._known_constants.get(id(value))
         if place is not None and place.value() is value:
-            pickled = _ValuePickler(self.contents, in_files=self.in_files).pickled(value)
+            pickler = _ValuePickler(self.contents, in_files=self.in_files)
+            pickled = pickler.pickled(value)
             if pickled.size < SHARED_BYTES:  # A larger object is data, which would take long to compare.
                 self.constants[place] = pickled
+                self._parts_of_constants[id(value)] = pickler._parts
                 return constants.constant_at, (place,)
+        if constants.is_part(value):
+            self._parts[id(value)] = value
         return super().reducer_override(value)
 
     def pickled(self, value: object) -> Pickle:
         self._open_definitions.append(None)
-        return super().pickled(value)
+        pickled = super().pickled(value)
+        shared = {key for key, parts in self._parts_of_constants.items() if not parts.keys().isdisjoint(self._parts)}
+        if shared:  # These constants must be in the same pickle as the rest of the value.
+            others = {key: place for key, place in self._known_constants.items() if key not in shared}
+            pickler = _ValuePickler(self.contents, others, in_files=self.in_files)
+            pickled = pickler.pickled(value)
+            self.constants = pickler.constants
+        return pickled
 
     def _counted_bytes(self, buffer: Any) -> int:
         return len(buffer)  # A worker copies a setting into its memory, even from a file.
