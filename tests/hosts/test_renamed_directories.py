@@ -94,6 +94,21 @@ def test_the_files_join_a_directory_that_the_script_creates_at_the_last_moment(h
     assert files_of(here / "data/out") == {f"model/{name}": text for name, text in (SHARDS | {"own": "d"}).items()}
 
 
+@pytest.mark.parametrize("nameless_drafts", [0, 128])
+def test_a_file_never_replaces_another_whose_name_only_differs_in_case(here, start, monkeypatch, nameless_drafts):
+    def ignoring_case(self, path, original=drafts.Draft.move_to):
+        directory, name = os.path.split(path)
+        original(self, os.path.join(directory, name.lower()))  # noqa: PTH118
+
+    monkeypatch.setattr(drafts, "_nameless_drafts", threading.Semaphore(nameless_drafts))
+    monkeypatch.setattr(drafts.Draft, "move_to", ignoring_case)
+    [a] = (run := start()).begin()
+    write(draft := a.data / "draft", files := {"A": "upper", "a": "lower"})
+    stamps.let_rename_show(str(draft))
+    draft.rename(a.data / "model")
+    assert (run.result_from(a), files_of(here / "data/model")) == ("", files)
+
+
 def test_a_directory_appears_between_the_files_that_were_written_before_and_after_it(here, start):
     write(here, {"data/out/old": ""})
     [a] = (run := start()).begin()

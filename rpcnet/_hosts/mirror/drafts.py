@@ -15,6 +15,7 @@ A draft can also be a directory with other drafts in it, which then all get thei
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import itertools
 import os
@@ -122,6 +123,8 @@ class Draft:
 
     def move_to(self, path: str) -> None:
         """Move this file to a path in the draft of a directory. It stays a draft, which can still get another name."""
+        if os.path.lexists(path):  # The file system ignores case, and a rename would replace the other file.
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
         if self._has_temporary_name:
             os.rename(self._temporary, path)
             self._has_temporary_name = False
