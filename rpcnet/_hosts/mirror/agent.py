@@ -320,7 +320,7 @@ class Agent:
                 replica.index.save()
                 replica.sweep()
                 notices = replica.take_notices()
-                if late := changes.unfetched():  # For example, a worker process has flushed a file as it exited.
+                if late := changes.unfetched():  # For example, a task has left a subprocess that went on writing.
                     notices.append(f"the next run puts aside what has not come back, such as {self.prefix + late[0]!r}")
                     self._tell_script(self._project.shown(late[0]))
                 else:

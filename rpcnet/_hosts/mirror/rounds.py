@@ -454,7 +454,7 @@ class Mirror:
         """
         return [
             f"{on_one_line(name)} was still written when the workers ended, and is complete only in {remote.place}. "
-            "Close or flush each file before its task returns"
+            "Let each task wait for the processes that it starts"
             for remote in self._settled
             if (name := remote.link.take_last_words())
         ]
