@@ -255,6 +255,7 @@ SAMPLER = "def salts():\n return sampler()()\n@functools.cache\ndef sampler():\n
 LAZY = "KEPT = None\ndef salts():\n global KEPT\n if not KEPT:\n  "
 DRAWN_LATER = {
     "lambda": SAMPLER + "return lambda: rng.random()",
+    "lambda in a dict": SAMPLER.replace("()()", "()['a']()") + "return {'a': lambda: rng.random()}",
     "method": SAMPLER + "return rng.random",
     "inner function": SAMPLER + "def sample():\n  return rng.random()\n return sample",
     "iterator": LAZY + "KEPT = (rng.random() for _ in range(9))\n return next(KEPT)",

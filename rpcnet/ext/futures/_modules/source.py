@@ -165,9 +165,23 @@ def _deferred_lines(function: _Function, declared_globals: set[str]) -> Iterator
                 pass
             case _:
                 continue
-        code = inner.get(value.id, value) if isinstance(value, ast.Name) else value
-        if isinstance(code, (ast.FunctionDef, ast.Lambda, ast.GeneratorExp)) or (code and _chain(code)):
-            yield from range(code.lineno, (code.end_lineno or 0) + 1)
+        for part in _members(value):
+            code = inner.get(part.id, part) if isinstance(part, ast.Name) else part
+            is_method = part is value and _chain(part)
+            if isinstance(code, (ast.FunctionDef, ast.Lambda, ast.GeneratorExp)) or is_method:
+                yield from range(code.lineno, (code.end_lineno or 0) + 1)
+
+
+def _members(value: ast.expr | None) -> Iterator[ast.expr]:
+    """Yield an expression, or the elements of the containers that it writes out."""
+    match value:
+        case ast.Tuple(parts) | ast.List(parts) | ast.Dict(_, parts):
+            for part in parts:
+                yield from _members(part)
+        case ast.DictComp(_, part) | ast.ListComp(part):
+            yield from _members(part)
+        case ast.expr():
+            yield value
 
 
 def _lazy_block(statement: ast.If, function: _Function, first_line: int) -> LazyBlock | None:
