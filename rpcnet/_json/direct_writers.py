@@ -18,6 +18,7 @@ import dataclasses
 import datetime as dt
 import decimal
 import functools
+import inspect
 import uuid
 from collections.abc import Callable
 from typing import Any
@@ -81,11 +82,22 @@ def _has_usual_fields(described: Annotation, style: Style) -> bool:
     is_plain_dataclass = dataclasses.is_dataclass(described.type) and layout.adapter is None
     if not is_plain_dataclass and not is_pydantic_model(described.type):
         return False
-    if is_plain_dataclass and [field.name for field in dataclasses.fields(described.type)] != list(layout.fields):
-        return False  # msgspec would also write the fields that are not sent.
+    if is_plain_dataclass and not _stores_just(described.type, list(layout.fields)):
+        return False
     if layout.computed or extra_of(described) is not None:
         return False
     return all(
         field.key == name and not name.startswith("_") and field.field.argument is not None
         for name, field in layout.fields.items()
     )
+
+
+def _stores_just(cls: Any, names: list[str]) -> bool:
+    """Return whether msgspec finds just these attributes in the objects of a dataclass, with their visible values.
+
+    It writes all that the class declares: also an ``InitVar``, a ``ClassVar``, and fields that are not sent. And it
+    reads an object's ``__dict__`` directly, past a descriptor that may mask the value.
+    """
+    members = (inspect.getattr_static(cls, name, None) for name in names)
+    has_descriptor = any(inspect.isdatadescriptor(it) and not inspect.ismemberdescriptor(it) for it in members)
+    return list(cls.__dataclass_fields__) == names and not has_descriptor

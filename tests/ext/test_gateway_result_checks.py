@@ -7,7 +7,7 @@ import enum
 import json
 import math
 import uuid
-from typing import Any, Literal, NotRequired
+from typing import Any, ClassVar, Literal, NotRequired
 
 import pydantic
 import pytest
@@ -185,3 +185,47 @@ def test_a_huge_or_endless_result_is_refused_before_it_is_written(style):
     for result in (huge, wordy, endless):
         with pytest.raises((rpcnet.ResourceExhausted, TypeError), match=r"max_message_bytes|itself|deep"):
             codec.encode_result(result)
+
+
+class Masking:
+    """A descriptor that keeps the whole value in the object, but only shows its start."""
+
+    def __get__(self, user, owner):
+        return "" if user is None else vars(user)["name"][:3]
+
+    def __set__(self, user, value):
+        vars(user)["name"] = value
+
+
+@dataclasses.dataclass
+class KeepsArgument:
+    name: str
+    password: dataclasses.InitVar[str] = ""
+
+    def __post_init__(self, password):
+        self.password = password
+
+
+@dataclasses.dataclass(slots=True)
+class WithConstant:
+    name: str
+    PASSWORD: ClassVar[str] = "hunter2"
+
+
+@dataclasses.dataclass
+class WithDescriptor:
+    name: str = Masking()
+
+
+@in_both_styles
+@pytest.mark.parametrize(
+    "user",
+    [KeepsArgument("ann", "hunter2"), WithConstant("ann"), WithDescriptor("ann:hunter2")],
+    ids=lambda user: type(user).__name__,
+)
+def test_a_dataclass_shows_nothing_but_its_fields(user, style):
+    cls = type(user)
+    users = [user] * 300
+    assert json.loads(embedded(codec_of(list[cls], style).encode_result(users))) == [{"name": "ann"}] * 300
+    beside_model = json.loads(embedded(codec_of(tuple[cls, Inner], style).encode_result((user, Inner()))))
+    assert beside_model[0] == {"name": "ann"}
