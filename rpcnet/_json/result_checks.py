@@ -43,6 +43,7 @@ _FEW_VALUES = 2000
 _COLUMN = 10_000
 """Longer columns are checked in pieces, so that other threads can run in between."""
 _NUMBERS = frozenset((float, int))
+_values = operator.methodcaller("values")
 _extra_fields = operator.attrgetter("__pydantic_extra__")
 
 
@@ -265,7 +266,7 @@ def _containers(classes: frozenset[type], check_items: _Check, check_values: _Ch
         tally.add(sum(map(len, column)))
         is_usual = _check_contents(check_items, column, tally, levels)
         if check_values is not None:
-            is_usual &= _check_contents(check_values, map(dict.values, column), tally, levels)
+            is_usual &= _check_contents(check_values, map(_values, column), tally, levels)
         return is_usual
 
     return check

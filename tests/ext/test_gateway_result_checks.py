@@ -6,6 +6,7 @@ import decimal
 import enum
 import json
 import math
+import sys
 import uuid
 from typing import Any, ClassVar, Literal, NotRequired
 
@@ -23,6 +24,7 @@ from rpcnet._json.result_checks import QuickCheck
 from rpcnet._json.styles import Style
 from rpcnet._json.text import json_text
 from rpcnet._json.writers import Writers
+from rpcnet._types.frozen_dicts import FrozenDict
 
 Colour = enum.Enum("Colour", {"RED": "red"})
 
@@ -229,3 +231,12 @@ def test_a_dataclass_shows_nothing_but_its_fields(user, style):
     assert json.loads(embedded(codec_of(list[cls], style).encode_result(users))) == [{"name": "ann"}] * 300
     beside_model = json.loads(embedded(codec_of(tuple[cls, Inner], style).encode_result((user, Inner()))))
     assert beside_model[0] == {"name": "ann"}
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="frozendict is new in Python 3.15")
+@in_both_styles
+def test_the_models_in_a_frozendict_are_checked_and_written(style):
+    codec = codec_of(FrozenDict[str, Node], style)
+    assert json.loads(embedded(codec.encode_result(FrozenDict(a=Node())))) == {"a": {"text": "", "children": []}}
+    with pytest.raises(TypeError, match="returned the wrong type"):
+        codec.encode_result(FrozenDict(a=Child()))
