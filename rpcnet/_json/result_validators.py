@@ -28,6 +28,7 @@ from __future__ import annotations
 
 import functools
 import sys
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -38,7 +39,8 @@ from rpcnet._types.arrays import python_number
 from rpcnet._types.constraints import Constraint, constraints_of
 from rpcnet._types.core_schemas import CoreSchema, wrapped_schema
 from rpcnet._types.forms import Form
-from rpcnet._types.levels import Annotation, strip
+from rpcnet._types.frozen_dicts import DICTS
+from rpcnet._types.levels import COLLECTIONS, Annotation, strip
 from rpcnet._types.models import is_typed_dict
 from rpcnet._types.pydantic_classes import validates_by_name
 from rpcnet._types.pydantic_kinds import has_validator
@@ -50,6 +52,7 @@ from .styles import Style
 Validate = Callable[[Any], Any]
 _VALIDATORS = ("AfterValidator", "BeforeValidator", "PlainValidator", "WrapValidator")
 _CONTAINERS = (Form.LIST, Form.RUN, Form.SET, Form.TUPLE, Form.DICT)
+_MUTABLE_CONTAINERS = frozenset((list, dict, set, *COLLECTIONS))
 
 
 def has_result_validators(annotation: Any) -> bool:
@@ -85,7 +88,7 @@ def result_validator(annotation: Any, copier: Copier) -> Validate:
     def validate(value: Any) -> Any:
         value = for_parts()(value)
         for constraint in own_validators:
-            value = constraint.convert(copier.copied(value, {}))
+            value = constraint.convert(_copy_of(value, copier))
         return value
 
     return validate
@@ -93,6 +96,27 @@ def result_validator(annotation: Any, copier: Copier) -> Validate:
 
 def _same(value: Any) -> Any:
     return value
+
+
+def _copy_of(value: Any, copier: Copier) -> Any:
+    """Return a copy for a validator, which may also fill a model's private containers, such as an index."""
+    copy = copier.copied(value, {})
+    if copy is not value and (private := getattr(copy, "__pydantic_private__", None)):
+        object.__setattr__(copy, "__pydantic_private__", _with_new_containers(private))
+    return copy
+
+
+def _with_new_containers(value: Any) -> Any:
+    """Copy the standard containers in a value. Other objects stay shared, because they may be anything."""
+    if type(value) not in _MUTABLE_CONTAINERS:
+        return value
+    if type(value) is list:
+        return list(map(_with_new_containers, value))
+    copy = value.copy()
+    if isinstance(copy, dict):
+        for key, inner in value.items():
+            copy[key] = _with_new_containers(inner)
+    return copy
 
 
 def _own_validators(annotation: Any) -> list[Constraint]:
@@ -189,11 +213,10 @@ def _for_objects(described: Annotation, copier: Copier) -> Validate:
     validate = _adapter(described).validator.validate_python
     if validates_by_name():  # An object has its fields under their names, not their aliases.
         validate = functools.partial(validate, by_name=True)
-    copied = copier.copied
     has_private_attributes = getattr(described.type, "__private_attributes__", True)
 
     def run(value: Any) -> Any:
-        copy = copied(value, {})
+        copy = _copy_of(value, copier)
         validated = validate(copy)
         # The constructor of a model also works if a validator forgets to return the object.
         return copy if validated is None else validated
@@ -226,9 +249,9 @@ def _without_conversions(original: Any, once: Any, twice: Any, copier: Copier) -
             if value is not MISSING:
                 layout.store(once, name, value)
         return once
-    if isinstance(once, dict) and once.keys() == twice.keys():
+    if isinstance(once, DICTS) and once.keys() == twice.keys():
         return {key: merge(original.get(key, MISSING), value, twice[key]) for key, value in once.items()}
-    if type(once) in (list, tuple) and len(once) == len(twice):
+    if type(once) in (list, tuple, deque) and len(once) == len(twice):
         # If the first run has removed items, the others cannot be matched with their originals. They stay removed.
         return type(once)(map(merge, original, once, twice)) if len(original) == len(once) else once
     return original

@@ -4,6 +4,7 @@ import collections
 import copy
 import dataclasses
 import json
+import sys
 from collections.abc import AsyncIterator, Sequence
 from typing import Annotated, NamedTuple
 
@@ -17,6 +18,7 @@ import rpcnet
 from rpcnet._json.bodies import embedded
 from rpcnet._json.node_codec import NodeCodec
 from rpcnet._json.styles import Style
+from rpcnet._types.frozen_dicts import FrozenDict
 from rpcnet.services import definition_of
 
 NUMBER = "4111111111111111"
@@ -156,6 +158,57 @@ def test_a_conversion_is_not_repeated_even_beside_a_mask(style):
     invoice.lines[0].number = invoice.by_name["tip"].number = NUMBER
     line = {"number": MASKED, "cents": 2}
     assert written(Invoice, invoice, style) == {"lines": [line], "by_name": {"tip": line}, "notes": ["taxed"]}
+
+
+@in_both_styles
+@pytest.mark.parametrize("kind", ["deque", "frozendict"])
+def test_a_mask_beside_a_conversion_also_applies_in_other_containers(kind, style):
+    line = Line(number=NUMBER, cents=1)
+    if kind == "deque":
+        annotation, lines, key = collections.deque[Line], collections.deque([line]), 0
+    elif sys.version_info >= (3, 15):
+        annotation, lines, key = FrozenDict[str, Line], FrozenDict(tip=line), "tip"
+    else:
+        pytest.skip("frozendict is new in Python 3.15")
+
+    class Bill(BaseModel):
+        lines: annotation
+
+        @model_validator(mode="after")
+        def complete(self):
+            mask_card(self.lines[key]).cents *= 2
+            return self
+
+    assert written(Bill, Bill.model_construct(lines=lines), style)["lines"][key] == {"number": MASKED, "cents": 1}
+
+
+def index_lines(order):
+    for line in order.lines:
+        order._by_number[line.number] = line
+        order._by_cents[line.cents].append(line)
+    return order
+
+
+class Order(BaseModel):
+    lines: list[Line]
+    _by_number = pydantic.PrivateAttr(default_factory=dict)
+    _by_cents = pydantic.PrivateAttr(default_factory=lambda: collections.defaultdict(list))
+
+
+class IndexedOrder(Order):
+    _index = model_validator(mode="after")(index_lines)
+
+
+@in_both_styles
+def test_a_validator_does_not_fill_the_private_index_of_a_stored_object_with_copies(style):
+    line = Line(number="1", cents=1)
+    for annotation, order in [
+        (IndexedOrder, IndexedOrder(lines=[line])),
+        (Annotated[Order, AfterValidator(index_lines)], index_lines(Order(lines=[line]))),
+    ]:
+        written(annotation, order, style)
+        assert order._by_number["1"] is line
+        assert order._by_cents == {1: [line]}
 
 
 @in_both_styles
