@@ -6,8 +6,9 @@ import decimal
 import enum
 import json
 import math
+import sys
 import uuid
-from typing import Any, Literal, NotRequired
+from typing import Any, ClassVar, Literal, NotRequired
 
 import pydantic
 import pytest
@@ -23,6 +24,7 @@ from rpcnet._json.result_checks import QuickCheck
 from rpcnet._json.styles import Style
 from rpcnet._json.text import json_text
 from rpcnet._json.writers import Writers
+from rpcnet._types.frozen_dicts import FrozenDict
 
 Colour = enum.Enum("Colour", {"RED": "red"})
 
@@ -185,3 +187,56 @@ def test_a_huge_or_endless_result_is_refused_before_it_is_written(style):
     for result in (huge, wordy, endless):
         with pytest.raises((rpcnet.ResourceExhausted, TypeError), match=r"max_message_bytes|itself|deep"):
             codec.encode_result(result)
+
+
+class Masking:
+    """A descriptor that keeps the whole value in the object, but only shows its start."""
+
+    def __get__(self, user, owner):
+        return "" if user is None else vars(user)["name"][:3]
+
+    def __set__(self, user, value):
+        vars(user)["name"] = value
+
+
+@dataclasses.dataclass
+class KeepsArgument:
+    name: str
+    password: dataclasses.InitVar[str] = ""
+
+    def __post_init__(self, password):
+        self.password = password
+
+
+@dataclasses.dataclass(slots=True)
+class WithConstant:
+    name: str
+    PASSWORD: ClassVar[str] = "hunter2"
+
+
+@dataclasses.dataclass
+class WithDescriptor:
+    name: str = Masking()
+
+
+@in_both_styles
+@pytest.mark.parametrize(
+    "user",
+    [KeepsArgument("ann", "hunter2"), WithConstant("ann"), WithDescriptor("ann:hunter2")],
+    ids=lambda user: type(user).__name__,
+)
+def test_a_dataclass_shows_nothing_but_its_fields(user, style):
+    cls = type(user)
+    users = [user] * 300
+    assert json.loads(embedded(codec_of(list[cls], style).encode_result(users))) == [{"name": "ann"}] * 300
+    beside_model = json.loads(embedded(codec_of(tuple[cls, Inner], style).encode_result((user, Inner()))))
+    assert beside_model[0] == {"name": "ann"}
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="frozendict is new in Python 3.15")
+@in_both_styles
+def test_the_models_in_a_frozendict_are_checked_and_written(style):
+    codec = codec_of(FrozenDict[str, Node], style)
+    assert json.loads(embedded(codec.encode_result(FrozenDict(a=Node())))) == {"a": {"text": "", "children": []}}
+    with pytest.raises(TypeError, match="returned the wrong type"):
+        codec.encode_result(FrozenDict(a=Child()))
