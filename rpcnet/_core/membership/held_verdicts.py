@@ -15,7 +15,7 @@ The rules of this file:
 * A verdict is never early if an accuser has found the subject's port closed. Such a verdict needs no long suspicion.
 * An early verdict is held, and is not passed on. If the subject is still a suspect when the verdict is no longer early,
   the verdict is accepted. So a node that has missed a suspicion learns of a real failure at most that much later.
-* If the ping finds the subject's port closed, the held verdict is accepted immediately.
+* If the ping finds the subject's port closed, the held verdict is accepted immediately, and the death is confirmed.
 """
 
 from __future__ import annotations

@@ -552,7 +552,8 @@ class SwimMachine:
         events = [effect.event for effect in effects if isinstance(effect, Emit)]
         for event in events:
             verdict = self._intake.verdicts.about(event.node_id) if isinstance(event, ProbeRefused) else None
-            if verdict is not None:  # The closed port confirms another node's verdict.
+            if verdict is not None:  # The closed port confirms another node's verdict, and that the process is gone.
+                effects.append(Emit(DeathConfirmed(verdict.id, at=now, cause=origin.cause)))
                 effects += self._intake.receive(verdict, origin, ())
         return effects
 

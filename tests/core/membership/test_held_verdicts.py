@@ -30,7 +30,7 @@ from rpcnet._core.membership.gossip import dissemination_time
 from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.messages import Accusation, Ping
 from rpcnet._core.membership.swim import SwimMachine
-from rpcnet._core.signals import DeathConfirmed
+from rpcnet._core.signals import DeathConfirmed, ProbeRefused
 from rpcnet._simulator.membership.world import World
 from rpcnet.config import GossipConfig
 from rpcnet.events import ClusterEvent, NodeFailed, NodeRecovered, NodeSuspected
@@ -94,12 +94,12 @@ def test_a_closed_port_makes_a_verdict_credible_immediately() -> None:
     assert kinds(gossip(swim, VERDICT, now=10.0)) == [DeathConfirmed, NodeFailed]
 
 
-def test_a_ping_that_finds_the_port_closed_confirms_a_held_verdict() -> None:
+def test_a_ping_that_finds_the_port_closed_confirms_a_held_verdict_and_the_death() -> None:
     swim = observer()
     gossip(swim, VERDICT, now=10.0)
     swim.on_timer(10.0)
     assert NodeFailed not in kinds(events(swim.refused(C.address, 10.01)))
-    assert NodeFailed in kinds(events(swim.refused(B.address, 10.01)))
+    assert kinds(events(swim.refused(B.address, 10.01))) == [ProbeRefused, DeathConfirmed, NodeFailed]
     assert failures(swim, 30.0) == []
 
 
