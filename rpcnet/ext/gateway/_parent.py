@@ -64,6 +64,8 @@ _QUEUE_BYTES = 16 << 10
 _RETRY_INTERVAL = 0.01
 """Seconds between attempts to pass on a connection. The limit on descriptors in transit has no event to wait for."""
 _ACCEPTS_IN_A_ROW = 64
+_CLEAN_CODES = (0, 129, 130)
+"""The exit codes of a complete drain after SIGTERM, SIGHUP and SIGINT."""
 
 
 class _State(enum.Enum):
@@ -335,11 +337,10 @@ class GatewayParent:
 
     def _note_exit(self, code: int) -> None:
         """Let the command fail if a child may have lost requests during the shutdown."""
-        clean_codes = (0, 128 + signal.SIGINT, 128 + signal.SIGHUP)
         # A negative code means that a signal has killed the child. While a child serves, it handles SIGTERM and SIGINT.
         # So if one of these has killed it, it was not serving, and has lost no request.
-        is_clean = code in clean_codes or -code in STOP_SIGNALS
-        if not is_clean and self._exit_code in clean_codes:
+        is_clean = code in _CLEAN_CODES or -code in STOP_SIGNALS
+        if not is_clean and self._exit_code in _CLEAN_CODES:
             self._exit_code = 1
 
     async def _run_child(self, child: _Child, reap: Callable[[int], None]) -> int:
