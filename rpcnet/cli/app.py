@@ -9,8 +9,8 @@ Exit codes, the same for every command:
 2      an option, an argument, a setting, key material or the application is invalid, or a file is missing
 64+n   a call ended with status number n: 67 INVALID_ARGUMENT, 68 DEADLINE_EXCEEDED, 69 NOT_FOUND,
        71 PERMISSION_DENIED, 76 UNIMPLEMENTED, 78 UNAVAILABLE, 80 UNAUTHENTICATED; see ``rpcnet.Status``
-128+n  ended by signal n: 130 for a graceful end after SIGINT; 128+n for an immediate end after a second signal; 141 if
-       the reader of the output has gone
+128+n  ended by signal n: 130 for a graceful end after SIGINT, and 129 after SIGHUP; 128+n for an immediate end after a
+       second signal; 141 if the reader of the output has gone
 ====== ================================================================================================================
 
 So a process manager that stops a service with SIGTERM sees success, or failure if work was lost. Let it restart after

@@ -158,4 +158,4 @@ def test_a_scenario_may_be_saved_by_any_editor(tmp_path: Path) -> None:
     path.write_bytes(text.replace("fast", "schön").encode("latin-1") + "ö".encode("latin-1"))
     refused = invoke("run", str(path))
     assert (refused.exit_code, "c.json: " in refused.stderr) == (2, True)
-    assert "'utf-8' codec" in refused.stderr
+    assert "line 2: is not valid UTF-8" in refused.stderr

@@ -16,7 +16,7 @@ from rpcnet._core.codec.method_codec import compile_method
 from rpcnet._json.node_codec import NodeCodec
 from rpcnet._json.styles import Style
 from rpcnet._net.quic.engines import native_codec
-from rpcnet.services import MethodDefinition, Parameter, Shape
+from rpcnet._services.definitions import MethodDefinition, Parameter, Shape
 
 pd, pl, pa, sparse = (
     pytest.importorskip(name, reason=f"{name} is not installed; it is in the extra 'interop'")

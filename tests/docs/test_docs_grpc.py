@@ -17,6 +17,7 @@ def test_the_bridge_and_the_recipes_work():
     # These tests get a process of their own, because gRPC's threads and fork handlers would outlast them.
     tests = Path(__file__).with_name("_grpc_guide.py")
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(tests)]
+    command += ["-W", "ignore::SyntaxWarning"]  # stringcase, which betterproto imports, unless it has bytecode already
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
 

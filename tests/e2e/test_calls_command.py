@@ -29,7 +29,8 @@ class Till:
 @pytest.fixture
 def run(capfd, monkeypatch):
     monkeypatch.setenv("RPCNET_SECRET", SECRET)
-    monkeypatch.setattr("rpcnet.cli._asking.ending_signals", nullcontext)  # signals need the main thread
+    _, no_signals = trio.open_memory_channel(0)  # Signals need the main thread.
+    monkeypatch.setattr("rpcnet.cli._asking.ending_signals", lambda: nullcontext(no_signals))
     return partial(trio.to_thread.run_sync, Runner(capfd))
 
 

@@ -25,6 +25,7 @@ KINDS = ["trio", "thread", "asyncio"]
 OPERATIONS = [*["append"] * 5, "read", "read", "raise", "raise", "get", "delete"]
 
 
+MAX_STEPS = 20_000_000
 # The parameter is not named `seed`, because a release only runs the first three values of such a parameter.
 SEEDS = [pytest.param(number, marks=pytest.mark.medium if number < 4 else pytest.mark.release) for number in range(200)]
 
@@ -115,7 +116,7 @@ class Load:
         for item, recording in self.unanswered_appends.items():
             if item not in self.seen_items:
                 recording.discard()
-        self.history.check(model, initial=None, max_steps=20_000_000)
+        self.history.check(model, initial=None, max_steps=MAX_STEPS)
         assert set(self.totals) == {BALANCE * len(ACCOUNTS)}
 
 
@@ -238,10 +239,12 @@ def without_failing_of_dependent_blocks(monkeypatch):
 )
 def test_the_campaign_fails_without_a_safeguard(switch_off, monkeypatch):
     switch_off(monkeypatch)
+    monkeypatch.setitem(globals(), "MAX_STEPS", 50_000)  # The next seed is cheaper than a long search.
 
     def search():
         for seed in range(200):
-            run(partial(under_faults, seed), seed=seed, strict=True)
+            with suppress(rpcnet.testing.CheckInconclusive):
+                run(partial(under_faults, seed), seed=seed, strict=True)
 
     with pytest.raises(NotLinearizable):
         search()
