@@ -67,7 +67,8 @@ def datagrams_per_change(size: int, n_changes: int, pause: float, seed: int = 0)
 
 
 def test_a_late_node_sends_less_under_continuous_churn() -> None:
-    punctual, late = datagrams_per_change(20, 5, 6.0)
+    runs = [datagrams_per_change(20, 5, 6.0, seed) for seed in range(3)]  # Seeds differ by more than the saving.
+    punctual, late = map(mean, zip(*runs, strict=True))
     assert late < punctual
 
 
