@@ -398,7 +398,8 @@ def test_without_an_activated_environment_a_host_keeps_the_python_of_its_system(
 def test_a_host_starts_with_a_command_that_has_no_path():
     """Like ``srun --export=NONE``, it searches no directory for its program, and passes on no variable."""
     command = [sys.executable, "-c", "import os, sys; os.execve(sys.argv[1], sys.argv[1:], {})"]
-    with ClusterExecutor(1, hosts=[Host("a", command=command)]) as pool:
+    declined = {"XDG_DATA_HOME": None}  # conftest.py sets it
+    with ClusterExecutor(1, hosts=[Host("a", command=command)], env=declined) as pool:
         assert pool.submit(here).result() == "a"
     assert pool.statistics() == ExecutorStatistics(waiting=0, running=0, finished=1, failed=0, hosts={"a": "stopped"})
 

@@ -116,6 +116,7 @@ async def test_keys_stay_with_their_processes_while_one_is_blocked_and_one_is_re
     async with serving(workers) as (node, _), trio.open_nursery() as nursery:
         chat, (first, second) = node.stub(Chat), pids(node)
         [supervising] = node._assembly._processes._supervisors
+        await until(lambda: all(seat.current for seat in supervising._seats))
         replaced, blocked = (seat.current for seat in supervising._seats)
         with gil_held():
             nursery.start_soon(chat.block, OF_PROCESS[1][0])
