@@ -122,6 +122,8 @@ async def measure_gateway(launcher: Launcher, cases: Sequence[Case], rounds: int
     options += [f"--expose={case.service_name}" for case in cases]
     gateway = launcher.start([sys.executable, "-m", "rpcnet", "gateway", *options])
     [gateway_address] = re.findall(r"http://(127\.0\.0\.1:\d+)", gateway.line("http://"))[:1]
+    for case in cases:  # At first, the node builds the descriptions of its services in the background.
+        await measure(case, SIZES[0], "result")
     return [[await measure(case, *cell) for cell in CELLS] for case in cases]
 
 
