@@ -208,7 +208,7 @@ def _pack_derived(field: Field, value: Any, pack: Pack, packed: dict[str, Any]) 
 
 
 def _with_unsent_fields(names: frozenset[str], pack: Pack, unpack: Unpack) -> tuple[Pack, Unpack]:
-    """Wrap the conversion of an error, so that no default takes the place of those of ``names`` that were not sent."""
+    """Wrap the conversion of an error, so that no default replaces a field in ``names`` that was not sent."""
 
     def pack_error(error: Any) -> Any:
         packed = pack(error)

@@ -474,7 +474,7 @@ def _dict(kind: Any, key: Conversion, value: Conversion, sizer: MessageSizer) ->
 
 
 def _collection(described: Annotation, plain: Conversion) -> Conversion:
-    """Return the conversion of one of the ``REBUILT`` classes, given that of the list or dict that is sent."""
+    """Return the conversion of one of the ``REBUILT`` classes, given the conversion of its list or dict."""
     kind = described.type
     accepted = _accepted_for(kind)
     make = collection_maker(described)

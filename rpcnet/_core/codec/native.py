@@ -86,7 +86,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     unset_key: str = UNSET_KEY
     """The key under which a pydantic model lists its fields that were never set."""
     extra_key: str = EXTRA_KEY
-    """The key under which the dict of an object's fields has those that its class does not declare."""
+    """The key under which the dict of an object's fields has the fields that its class does not declare."""
     zones_end: bytes = ZONES.end
     """The last bytes of a message with time zones."""
     reads_zones: bool = False

@@ -137,7 +137,8 @@ class RowCodec:
             inputs.append((migrate.__name__, encoded))
             encoded = self._write_migrated(migrate(self._read_plain(encoded)), migrate.__name__)
         value = self._codec.decode(encoded)
-        result, complete = self._read_plain(encoded), self._read_plain(self._encode(value))
+        result = self._read_plain(encoded)
+        complete = self._read_plain(self._encode(value))
         check = mistakes
         for name, before in reversed(inputs):
             for mistake in check(self._read_plain(before), result, complete):
